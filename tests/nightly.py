@@ -39,6 +39,7 @@ INJECTED: Final = "planted or injected or test_broken_nodes"
 
 DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations", "tests/differential")
 
+SILENCE: Final = "tests/networks/silence"
 STORIES: Final = "tests.steps.generated"
 SERVICE_STORIES: Final = "tests.services.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
@@ -305,9 +306,15 @@ def fuzzing(night: Night) -> None:
     night.check("runs of schemathesis", "scripts/openapi", "300")
 
 
+def silence(night: Night) -> None:
+    """Every kind of connection recovers on a network that drops packets silently. The part `tests` includes it."""
+    night.tests("silent faults", "-m", "nightly", "-n", "0", "-s", SILENCE)  # a worker would not print the table
+
+
 def tests(night: Night) -> None:
     """All other tests marked nightly pass, and Kubernetes accepts the manifests; coverage is measured."""
-    others = [f"--ignore={path}" for path in (*DATABASES, "tests/fuzz")]
+    silence(night)
+    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, "tests/fuzz")]
     night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--real-starts", *others)
     schemas = night.with_packages("kubernetes-validate")
     night.tests("tests", "tests/deploy", PYTHONPATH=schemas)
@@ -340,14 +347,15 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "brokers": (brokers, 20),
     "databases": (databases, 60),
     "fuzzing": (fuzzing, 45),
-    "tests": (tests, 45),
+    "tests": (tests, 55),
     "previous": (previous, 10),
     "lowest": (lowest, 20),
     "newest": (newest, 20),
+    "silence": (silence, 8),
     "cases": (cases, 120),
 }
 """Each with its usual time on two cores (min)."""
-DEFAULT_PARTS: Final = [name for name in PARTS if name != "cases"]  # the other parts include its tests
+DEFAULT_PARTS: Final = [name for name in PARTS if name not in ("silence", "cases")]  # other parts include their tests
 
 
 def run(names: list[str], minutes: float, drill_s: float | None, scratch: Path) -> int:

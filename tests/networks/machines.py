@@ -10,12 +10,13 @@ This needs root, and the programs in PACKAGES.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import shutil
 import signal
 import subprocess
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Self
 
@@ -23,11 +24,13 @@ import pytest
 
 from tests.support.until import until
 
-PACKAGES = {"ip": "iproute2", "vde_switch": "vde-switch", "wirefilter": "vde-wirefilter"}
+PACKAGES = {"ip": "iproute2", "vde_switch": "vde-switch", "wirefilter": "vde-wirefilter", "nft": "nftables"}
 """The Debian package of each program."""
+WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"')
+"""A command prefix that takes a file and a command, and runs the command with that file as /etc/hosts."""
 
 
-def skip_without_machines(programs: Sequence[str] = tuple(PACKAGES)) -> None:
+def skip_without_machines(programs: Sequence[str] = ("ip", "vde_switch", "wirefilter")) -> None:
     """Skip the test, with a reason for the summary, if network namespaces are unavailable."""
     if reason := _unavailable_reason(programs):
         pytest.skip(f"NOT TESTED: nodes in network namespaces: {reason}")
@@ -101,6 +104,43 @@ class Machines:
         self._running.append(process)
         return process
 
+    def call(self, name: str, *command: str) -> str:
+        """Run ``command`` on the machine ``name``, and return its output."""
+        return _ip("netns", "exec", self._namespace(name), *command)
+
+    @contextlib.contextmanager
+    def inside(self, name: str) -> Iterator[None]:
+        """Put the sockets, threads and processes that this thread creates during the block on a machine."""
+        with Path("/proc/thread-self/ns/net").open() as before, Path("/run/netns", self._namespace(name)).open() as to:
+            _enter_namespace(to)
+            try:
+                yield
+            finally:
+                _enter_namespace(before)
+
+    def expose_loopback(self, name: str) -> None:
+        """Let the other machines reach the servers that listen on this machine's 127.0.0.1."""
+        self.configure(name, {"conf/eth0/route_localnet": 1})
+        chain = "type nat hook prerouting priority -100; dnat to 127.0.0.1;"
+        self.call(name, "nft", f"table ip exposed {{ chain incoming {{ {chain} }}; }}")
+
+    def configure(self, name: str, settings: Mapping[str, int]) -> None:
+        """Change the machine's kernel settings below net.ipv4."""
+        with self.inside(name):
+            for setting, value in settings.items():
+                Path("/proc/sys/net/ipv4", setting).write_text(str(value))
+
+    def filter(self, *rules: str, sets: str = "") -> None:
+        """Replace the switch's nftables rules for TCP. The sender of a dropped packet gets no error."""
+        chain = "; ".join(["type filter hook forward priority 0", *(f"ip protocol tcp {rule}" for rule in rules)])
+        table = f"table bridge faults {{ {sets} chain passing {{ {chain}; }}; }}"
+        self.call("switch", "nft", f"add table bridge faults; delete table bridge faults; {table}")
+
+    def connections(self, name: str) -> list[tuple[str, str]]:
+        """Return the local and the remote end of the machine's established connections, as ADDRESS:PORT."""
+        lines = self.call(name, "ss", "-Htn", "state", "established").splitlines()
+        return [(local, remote) for _, _, local, remote in map(str.split, lines)]
+
     def unplug(self, name: str) -> None:
         """Take the machine's link down without notifying its peers."""
         _ip("-n", self._switch, "link", "set", name, "down")
@@ -149,6 +189,11 @@ class Machines:
                 yield
             finally:
                 _ip(*inside, "link", "set", name, "master", "switch")
+
+
+def _enter_namespace(namespace: IO[str]) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):  # os.setns needs Python 3.12
+        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
 
 
 def _ip(*arguments: str) -> str:

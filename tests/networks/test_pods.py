@@ -16,7 +16,7 @@ import pytest
 from raftcoord.config import Config
 from raftcoord.processes import commands
 from raftcoord.processes.certificates import ensure_certificates
-from tests.networks.machines import Machines, skip_without_machines
+from tests.networks.machines import WITH_HOSTS, Machines, skip_without_machines
 from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
@@ -25,8 +25,6 @@ CLUSTER = "cluster: shop\ndata_dir: data\ntls: certs\nnodes:\n" + "".join(
     f"  - {{name: {pod}, peer: '{pod}.raftcoord:7401', client: '{pod}.raftcoord:7501', listen: 0.0.0.0}}\n"
     for pod in ("raftcoord-0", "raftcoord-1", "raftcoord-2")
 )
-WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"')
-"""A command prefix that takes a file and a command, and runs the command with that file as /etc/hosts."""
 
 
 def test_pod_rejoins_with_new_ip_address(tmp_path: Path) -> None:
