@@ -30,6 +30,8 @@ DURABLE: Final[dict[str, Any]] = {
 _DENIED_CODES: Final = (13, 18, 8000)
 """Unauthorized, AuthenticationFailed, and the code that Atlas uses for both."""
 _LOOP_CHECK_S: Final = 0.5
+_IDLE_MS_MAX: Final = 35_000
+"""How long a connection may be idle and still be reused. A NAT can forget it before PyMongo's first keepalive probe."""
 _CLOSE_TIMEOUT_S: Final = 0.5
 
 
@@ -157,8 +159,10 @@ class MongoConnection:
 
 
 def _connect(url: str) -> Any:
+    has_own_limit = "maxidletimems=" in url.partition("?")[2].lower()
+    options: dict[str, Any] = {} if has_own_limit else {"maxIdleTimeMS": _IDLE_MS_MAX}
     try:
-        return pymongo.MongoClient[Any](url, connect=False).get_default_database()
+        return pymongo.MongoClient[Any](url, connect=False, **options).get_default_database()
     except (PyMongoError, ValueError):  # its message may contain the password
         raise ConfigError(
             "the MongoDB URL is invalid or names no database; write mongodb://HOST/DATABASE, with any special "

@@ -18,8 +18,10 @@ from pymongo.errors import OperationFailure
 
 from raftcoord import ConfigError, LocalProtocolError, StorageError, TxId, Vote
 from raftcoord.participants.mongodb import connection, sessions
+from raftcoord.participants.mongodb.connection import _connect
 from raftcoord.processes.ports import find_free_ports
 from tests.participants.mongodb.support import Scripted, Server, counter, increment, refuse, running, started
+from tests.support.ports import CLOSED_PORT
 from tests.support.until import Stopwatch, until
 
 WRITE_CONCERNS = ["retryWrites=true&w=majority", "w=1&journal=false", "w=0", "journal=true"]
@@ -226,3 +228,9 @@ def test_close_does_not_wait_for_a_server_that_is_down(tmp_path: Path) -> None:
     watch = Stopwatch()
     participant.close()
     assert not watch.is_past(5)
+
+
+@pytest.mark.parametrize(("options", "seconds"), [("", 35), ("?w=1&MaxIdleTimeMs=600000", 600)])
+def test_idle_connections_expire_unless_the_url_sets_a_limit(options: str, seconds: int) -> None:
+    with _connect(f"mongodb://127.0.0.1:{CLOSED_PORT}/shop{options}").client as client:
+        assert client.options.pool_options.max_idle_time_seconds == seconds
