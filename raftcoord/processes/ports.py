@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import socket
+from collections import deque
 from typing import Final
 
 from raftcoord.errors import ConfigError
@@ -14,6 +15,9 @@ _PORTS: Final = range(10_000, 32_000)
 
 The system could give an ephemeral port to an outgoing connection while a node is down.
 """
+
+_recent: Final[deque[int]] = deque(maxlen=1_000)
+"""The ports that were returned last. Their servers may not have started yet."""
 
 
 def find_free_ports(count: int) -> list[int]:
@@ -25,8 +29,11 @@ def find_free_ports(count: int) -> list[int]:
             if len(ports) == count:
                 return ports
             port = rng.choice(_PORTS)
+            if port in _recent.copy():  # another thread may append
+                continue
             probe = held.enter_context(socket.socket())
             with contextlib.suppress(OSError):
                 probe.bind(("127.0.0.1", port))
                 ports.append(port)
+                _recent.append(port)
     raise ConfigError(f"there are no {count} free ports on 127.0.0.1; stop what holds them (`ss -ltn`)")
