@@ -53,6 +53,7 @@ class Nodes:
         self._stamp: object = None
         self._changing = threading.RLock()
         self._asking_since = math.inf
+        self._found_several_clusters = False
         self.is_closed = False
         self.failing = False
         self.unconfirmed_locks = 0
@@ -130,13 +131,16 @@ class Nodes:
         offers = {link: offered for link in links if (offered := link.offered_cluster_id)}
         ids = find_majority_ids() or sorted(set(offers.values()))
         if len(ids) == 1:
-            is_small = not find_majority_ids() and all(link.offered_members * 2 <= len(links) for link in offers)
+            is_small = all(link.offered_members * 2 <= len(links) for link in offers)
+            is_doubtful = not find_majority_ids() and (is_small or self._found_several_clusters)
             # A refused connection fails immediately, so a long wait means that some addresses are unresponsive.
-            if is_small and 0.9 * (until - now) <= self.runtime.time() - self._asking_since < DISCOVERY_TIMEOUT_S:
+            if is_doubtful and 0.9 * (until - now) <= self.runtime.time() - self._asking_since < DISCOVERY_TIMEOUT_S:
                 return
             self.cluster.choose(ids[0])
         elif not self.cluster.id:
             found = ", ".join(f"{link} in {offered}" for link, offered in offers.items())
+            if offers:  # restart the wait, or a retry just before its deadline would accept the first response
+                self._found_several_clusters, self._asking_since = True, math.inf
             for link in offers:
                 link.reject(
                     f"the addresses lead to different clusters ({found}); stop the node of the wrong cluster, or "

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import AsyncClient, Client
+from raftcoord.client.transport.nodes import DISCOVERY_TIMEOUT_S
 from raftcoord.config import Config
 from raftcoord.errors import Unavailable
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
@@ -146,8 +147,13 @@ def test_client_rejects_ambiguous_cluster_addresses(
                 patch.setattr(f"raftcoord.client.transport.{module}.CONNECT_S_MAX", 30)
             assert {chosen(stray, one, two, timeout=60) for _ in range(20)} == {ours}
             with pytest.raises(Unavailable, match=f"different clusters.*{ours}"):
-                chosen(stray, one, timeout=10)  # it waits for the nodes for half of this time
-        cluster.pause("n1")
+                chosen(stray, one, timeout=4)  # it waits for the nodes for half of this time
+            with Client.from_addresses([stray, one]) as client:
+                with pytest.raises(Unavailable, match="different clusters"):
+                    client.cluster_id(timeout=DISCOVERY_TIMEOUT_S)
+                cluster.pause("n1")  # one slow response must not settle the conflict
+                with pytest.raises(Unavailable):
+                    client.cluster_id(timeout=0.5)
         cluster.pause("n2")
         with pytest.raises(Unavailable):
             chosen(stray, one, two)
