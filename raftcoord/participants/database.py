@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import abc
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, ClassVar, Final
 
@@ -50,13 +50,14 @@ from raftcoord.participants.managed import (
     outcome_transition,
     vote_from_record,
 )
+from raftcoord.participants.outages import error_chain
 from raftcoord.participants.records import (
     RETRY_DELAYS_S,
     CommitUnconfirmed,
     Records,
     StateRecord,
     ThreadSessions,
-    begin,
+    prepare_begin,
     statement_timeout,
     write,
 )
@@ -67,7 +68,11 @@ from raftcoord.types import TxId, Vote, VoteKind, validate_cluster_id
 __all__ = ["DatabaseParticipant", "VoteNo"]
 
 _log: Final = logging.getLogger("raftcoord.participants")
-_SAVEPOINT: Final = "raftcoord_branch"
+_SAVEPOINT: Final = "SAVEPOINT raftcoord_branch"
+_READ_AHEAD_MAX: Final = 32
+"""The maximum number of branches that one query reads."""
+_GROUP_PAUSE_S: Final = 10.0
+"""How long requests commit separately after a conflict. Groups lock rows in any order, so they can deadlock."""
 
 
 class _ConcurrentChange(Exception):
@@ -91,8 +96,11 @@ class DatabaseBacked(ManagedParticipant):
 
     def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
         super().__init__(name, retention_ms)
+        self._no_groups_until = 0.0
+        self._last_group_size = 1
         is_quick = self._first_parameter != "connection"
         self._sessions = ThreadSessions(name, url, self._is_transient, is_quick=is_quick)
+        self._groups_can_deadlock = not (self._has_threads or self._sessions.is_file)
         self._sessions.retry(self._create_tables)
 
     @abc.abstractmethod
@@ -174,7 +182,7 @@ class DatabaseBacked(ManagedParticipant):
         transaction unusable, only that request gets a reply, and the other requests are retried later. After any other
         error, this method falls back to serving the requests one at a time.
         """
-        if len(batch) > 1:
+        if len(batch) > 1 and monotonic() >= self._no_groups_until:
             try:
                 return self._sessions.retry(
                     lambda session: self._serve_in_transaction(session, batch), RETRY_DELAYS_S[:1]
@@ -185,7 +193,20 @@ class DatabaseBacked(ManagedParticipant):
                 return [(error.request, error.reply)]
             except Exception as error:
                 _log.debug("running the batch's requests one at a time after the error %r", error)
+                self._pause_groups_after_conflict(error)
         return self._serve_each(batch)
+
+    def _pause_groups_after_conflict(self, error: BaseException) -> None:
+        """Stop grouping requests for _GROUP_PAUSE_S, if a deadlock or a lock timeout has led to ``error``."""
+        conflict = next(filter(transient_cause, error_chain(error)), None)
+        if conflict is not None and self._groups_can_deadlock and monotonic() >= self._no_groups_until:
+            self._no_groups_until = monotonic() + _GROUP_PAUSE_S
+            _log.info(
+                "participant %s commits each request separately for %g s, because of a lock conflict: %s",
+                self._name,
+                _GROUP_PAUSE_S,
+                conflict,
+            )
 
     def _find_branch(self, txid: TxId) -> tuple[BranchState, str]:
         return self._sessions.retry(lambda session: self._records.find(session, txid))
@@ -204,18 +225,21 @@ class DatabaseBacked(ManagedParticipant):
 
     def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
         """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed."""
-        begin(session, max(map(self._time_limit_s, batch)))
         replies: Replies = []
         until = monotonic() + GROUP_COMMIT_S
-        for request in batch:
+        for request, state, text in self._begin_and_read(session, batch):
             try:
-                replies.append((request, self._serve_in_savepoint(session, request)))
+                if isinstance(request, Prepare):
+                    replies.append((request, self._handle_prepare(session, request, state, text)))
+                else:
+                    replies.append((request, self._handle_outcome(session, request, state, text)))
             except Exception as error:
                 if len(batch) == 1 or isinstance(error, TransactionEnded) or self._is_transient(session, error):
                     raise
                 raise TransactionEnded(request, failure_of(self, request, error)) from None
             if monotonic() >= until:
                 break
+        self._last_group_size = len(replies)
         commit_durably(session, max(self._time_limit_s(request) for request, _ in replies))
         for request, reply in replies:
             if isinstance(reply, Vote) and reply.kind is VoteKind.YES:
@@ -224,22 +248,82 @@ class DatabaseBacked(ManagedParticipant):
                 self._prepared_cache.discard(request.txid)
         return replies
 
-    def _serve_in_savepoint(self, session: DriverSession, request: Request) -> Reply:
-        """Serve one request inside a savepoint.
+    def _begin_and_read(
+        self, session: DriverSession, batch: Sequence[Request]
+    ) -> Iterator[tuple[Request, BranchState, str]]:
+        """Begin a transaction, and yield each request with its branch's state and stored text.
 
-        If the savepoint no longer exists afterwards, the user's function has committed or rolled back.
+        Another instance may change a row after it was read. The request's write then raises _ConcurrentChange.
         """
-        reply: Reply = None
+        begin = [prepare_begin(session, max(map(self._time_limit_s, batch)))]
+        found: dict[TxId, tuple[BranchState, str]] = {}
+        for at, request in enumerate(batch):
+            if request.txid not in found:  # each row is used once, so a second request for a txid reads it again
+                count = min(max(at, self._last_group_size) + 1, _READ_AHEAD_MAX)  # slow functions end a group early
+                txids = [each.txid for each in batch[at : at + count]]
+                found = self._records.find_all(session, txids, clock_ms(), self._retention_ms, [] if at else begin)
+            yield request, *found.pop(request.txid)
+
+    # -- one branch, inside a transaction -------------------------------------------------------------------------
+
+    def _handle_prepare(self, session: DriverSession, request: Prepare, state: BranchState, text: str) -> Vote:
+        txid, now_ms = request.txid, clock_ms()
+        if (vote := vote_from_record(request, state, text)) is not None:
+            if vote.kind is VoteKind.YES:
+                self._touch_branch(session, txid, state)
+            return vote
         try:
-            if isinstance(request, Prepare):
-                reply = self._handle_prepare(session, request)
-            else:
-                self._handle_outcome(session, request)
+            stored, payload = self._new_branch(request)
+        except Exception as error:
+            return self._vote_after_error(session, error)
+        if request.deadline_ms <= now_ms:
+            return votes.late_vote()
+        self._insert_branch(session, txid, BranchState.PREPARED, stored.text, ahead=[_SAVEPOINT])
+        try:
+            returned = self._run_branch_work(session, request, payload)
+            if returned is not None:
+                stored = self._with_result(stored, returned)
+        except Exception as error:
+            vote = self._vote_after_error(session, error)
+            self._end_savepoint(session, request, "ROLLBACK TO")
+            return vote
+        if stored.result:
+            self._records.store_result(session, txid, stored.text)
+        self._end_savepoint(session, request, "RELEASE")
+        return Vote.yes(stored.plain_result())
+
+    def _vote_after_error(self, session: DriverSession, error: Exception) -> Vote:
+        """Return the no vote for ``error``. Raise the error instead if it affects the whole transaction."""
+        if not isinstance(error, VoteNo) and (
+            isinstance(error, TransactionEnded) or self._is_transient(session, error)
+        ):
+            raise error
+        self._pause_groups_after_conflict(error)  # the function may have caught the database's error
+        if isinstance(error, VoteNo):
+            return votes.refusal_vote(error, self._name)
+        return votes.failure_vote(self._functions[Prepare], self._name, error)
+
+    def _handle_outcome(self, session: DriverSession, request: Commit | Abort, state: BranchState, text: str) -> Reply:
+        try:
+            action, after = outcome_transition(request, state)
         except (NotPrepared, AlreadyCommitted) as error:
-            reply = error
-        is_no = isinstance(reply, Vote) and reply.kind is VoteKind.NO
+            return error
+        match action:
+            case Action.TOMBSTONE:
+                self._insert_branch(session, request.txid, after)
+            case Action.DONE:
+                self._touch_branch(session, request.txid, state)
+            case Action.COMMIT | Action.UNDO:
+                if not self._records.end(session, request.txid, after, clock_ms(), ahead=[_SAVEPOINT]):
+                    raise _ConcurrentChange
+                self._apply_outcome(session, request, StoredBranch.parse(text))
+                self._end_savepoint(session, request, "RELEASE")
+        return None
+
+    def _end_savepoint(self, session: DriverSession, request: Request, command: str) -> None:
+        """End the savepoint around the user's function. It is missing if the function has committed or rolled back."""
         try:
-            execute(session, f"{'ROLLBACK TO' if is_no else 'RELEASE'} SAVEPOINT {_SAVEPOINT}")
+            execute(session, f"{command} {_SAVEPOINT}")
         except SqlError as error:
             why = (
                 f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
@@ -247,48 +331,6 @@ class DatabaseBacked(ManagedParticipant):
                 "function, and do not catch database errors"
             )
             raise TransactionEnded(request, ParticipantFailed(why)) from None
-        return reply
-
-    # -- one branch, inside a transaction -------------------------------------------------------------------------
-
-    def _handle_prepare(self, session: DriverSession, request: Prepare) -> Vote:
-        txid, now_ms = request.txid, clock_ms()
-        state, text = self._set_savepoint_and_read_branch(session, txid, now_ms)
-        if (vote := vote_from_record(request, state, text)) is not None:
-            if vote.kind is VoteKind.YES:
-                self._touch_branch(session, txid, state)
-            return vote
-        try:
-            stored, payload = self._new_branch(request)
-            if request.deadline_ms <= now_ms:
-                return votes.late_vote()
-            self._insert_branch(session, txid, BranchState.PREPARED, now_ms, stored.text)
-            returned = self._run_branch_work(session, request, payload)
-            if returned is not None:
-                stored = self._with_result(stored, returned)
-        except VoteNo as refused:
-            return votes.refusal_vote(refused, self._name)
-        except Exception as error:
-            if isinstance(error, TransactionEnded) or self._is_transient(session, error):
-                raise
-            return votes.failure_vote(self._functions[Prepare], self._name, error)
-        if stored.result:
-            self._records.store_result(session, txid, stored.text)
-        return Vote.yes(stored.plain_result())
-
-    def _handle_outcome(self, session: DriverSession, request: Commit | Abort) -> None:
-        txid, now_ms = request.txid, clock_ms()
-        state, text = self._set_savepoint_and_read_branch(session, txid, now_ms)
-        action, after = outcome_transition(request, state)
-        match action:
-            case Action.TOMBSTONE:
-                self._insert_branch(session, txid, after, now_ms)
-            case Action.DONE:
-                self._touch_branch(session, txid, state)
-            case Action.COMMIT | Action.UNDO:
-                if not self._records.end(session, txid, after, now_ms):
-                    raise _ConcurrentChange
-                self._apply_outcome(session, request, StoredBranch.parse(text))
 
     def _touch_branch(self, session: DriverSession, txid: TxId, state: BranchState) -> None:
         """Rewrite the branch's row, so that the next commit waits for the standby.
@@ -298,17 +340,11 @@ class DatabaseBacked(ManagedParticipant):
         if not self._records.touch(session, txid, state):
             raise _ConcurrentChange
 
-    def _set_savepoint_and_read_branch(
-        self, session: DriverSession, txid: TxId, now_ms: int
-    ) -> tuple[BranchState, str]:
-        """Set the request's savepoint, and return the branch's state and stored text."""
-        return self._records.find(session, txid, now_ms, self._retention_ms, f"SAVEPOINT {_SAVEPOINT}")
-
     def _insert_branch(
-        self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, text: str = ""
+        self, session: DriverSession, txid: TxId, state: BranchState, text: str = "", ahead: Sequence[str] = ()
     ) -> None:
         try:
-            self._records.add(session, txid, state, now_ms, text)
+            self._records.add(session, txid, state, clock_ms(), text, ahead)
         except SqlError as error:
             raise _ConcurrentChange(str(error)) from None
 

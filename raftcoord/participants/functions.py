@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from functools import lru_cache
+from types import MethodType
 from typing import Any, Final
 
 from raftcoord._internal.user_code import check_signature, get_signature
@@ -26,7 +28,10 @@ def result_arguments(function: Callable[..., Any], result: Any, *, always: bool)
     The value is passed to a parameter named ``result``, or to a third parameter that is required or defaults to None.
     If ``always`` is true, any third positional parameter qualifies, including ``*args``.
     """
-    parameters = _parameters(function)[2:]
+    if inspect.ismethod(function) and inspect.isfunction(function.__func__):
+        parameters = _method_parameters(function.__func__)[2:]
+    else:
+        parameters = _parameters(function)[2:]
     for at, each in enumerate(parameters):
         is_next = at == 0 and each.kind in _POSITIONAL
         if is_next and (always or each.name == "result" or each.default is each.empty):
@@ -39,6 +44,12 @@ def result_arguments(function: Callable[..., Any], result: Any, *, always: bool)
         if each.kind is not each.VAR_KEYWORD and (each.default is None or each.default is each.empty):
             return ([], {each.name: result}) if each.kind is each.KEYWORD_ONLY else ([result], {})
     return [], {}
+
+
+@lru_cache
+def _method_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Return the parameters after ``self``. Caching by the bound method would keep its participant alive."""
+    return _parameters(MethodType(function, object()))
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:

@@ -34,11 +34,17 @@ class RestartNeeded(Exception):
     """
 
 
-def is_outage(error: BaseException) -> bool:
-    """Return whether ``error`` or one of its causes shows that the store is temporarily unavailable."""
+def error_chain(error: BaseException) -> list[BaseException]:
+    """Return ``error`` and its causes, including the suppressed ones."""
     chain = [error]
     while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
         chain.append(cause)
+    return chain
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether ``error`` or one of its causes shows that the store is temporarily unavailable."""
+    chain = error_chain(error)
     if any(isinstance(each, _PERMANENT_ERRORS) or type(each).__name__ == "AuthenticationError" for each in chain):
         return False
     return isinstance(error, StorageError) or any(map(_is_connection_error, chain))

@@ -103,19 +103,19 @@ def _local_settings(session: DriverSession) -> list[str]:
     return [sql.format(ms=_LOCK_WAIT_MS)] if sql else []
 
 
-def begin(session: DriverSession, limit_s: float = 0.0) -> None:
-    """Begin a transaction with the participant's lock timeout.
+def prepare_begin(session: DriverSession, limit_s: float = 0.0) -> str:
+    """Prepare the session for a transaction with the participant's lock timeout, and return the SQL that begins it.
 
     The server ends it if the participant goes silent, but allows ``limit_s`` for each call of the user's functions.
     """
     work_ms = round(min((limit_s + _SERVER_MARGIN_S) * 1000, limits.SERVER_TIMEOUT_MS_MAX))
     session.expire_when_idle(work_ms)
     settings = [*_local_settings(session), *session.transaction_limits_sql(work_ms)]
-    execute(session, "; ".join([session.database.statements.own.begin, *settings]))
+    return "; ".join([session.database.statements.own.begin, *settings])
 
 
 def write(session: DriverSession, *statements: str) -> None:
-    """Run statements outside of ``begin``, durably and with the participant's lock timeout."""
+    """Run statements outside a transaction, durably and with the participant's lock timeout."""
     if settings := [*_local_settings(session), *session.database.statements.own.commit_settings]:
         try:
             execute(session, "; ".join([*settings, *statements]))  # one implicit transaction
@@ -127,7 +127,7 @@ def write(session: DriverSession, *statements: str) -> None:
 
 
 def _read(session: DriverSession, sql: str) -> Result:
-    """Run a query outside of ``begin``, with the participant's lock timeout."""
+    """Run a query outside a transaction, with the participant's lock timeout."""
     return execute(session, "; ".join([*_local_settings(session), sql]), reads=True)
 
 
@@ -153,6 +153,7 @@ class ThreadSessions:
         """Why the last attempt to connect failed, or ""."""
         database = registry.database_for_url(url)
         file = database.place.file_path(url) if database else None
+        self.is_file = file is not None
         self._sqlite_lock: AbstractContextManager[object] = threading.RLock() if file and is_quick else nullcontext()
         if file is not None:
             try:
@@ -192,7 +193,8 @@ class ThreadSessions:
         last: Exception | None = None
         may_be_done = False
         for delay_s in delays_s:
-            time.sleep(delay_s)
+            if delay_s:  # even sleep(0) lets other threads run first
+                time.sleep(delay_s)
             session, succeeded = self.get_session(), False
             try:
                 with self._sqlite_lock:
@@ -238,7 +240,10 @@ class StateRecord(NamedTuple):
 
 
 class Records:
-    """Reads and writes the rows that belong to participant ``name``."""
+    """Reads and writes the rows that belong to participant ``name``.
+
+    The SQL in a method's ``ahead`` runs first, and in the same round trip if the driver can.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -306,28 +311,34 @@ class Records:
         participant, _, name = rows[0][0].partition("@")
         return name if participant else cluster
 
-    def find(
-        self, session: DriverSession, txid: TxId, now_ms: int = 0, retention_ms: int = 0, *ahead: str
-    ) -> tuple[BranchState, str]:
-        """Return the branch's state and its encoded payload and result.
+    def find(self, session: DriverSession, txid: TxId) -> tuple[BranchState, str]:
+        """Like ``find_all``, for one branch outside a transaction. The txid's age is ignored."""
+        return self.find_all(session, [txid], 0, 0, _local_settings(session))[txid]
 
-        The encoded text is "" unless the branch is prepared. The SQL statements in ``ahead`` run before the query. If
-        ``now_ms`` and ``retention_ms`` are omitted, a txid without a record is UNKNOWN regardless of its age.
-        """
-        sql = (
-            "SELECT p.forgotten, b.state, b.payload FROM raftcoord_participants p LEFT JOIN raftcoord_branches b "
-            f"ON b.participant = p.participant AND b.txid = '{txid}' WHERE p.{self._filter}"
-        )
-        rows = (execute(session, *ahead, sql, reads=True) if ahead else _read(session, sql)).rows
-        forgotten, state, payload = rows[0] if rows else ("", None, None)
-        if state is not None:
-            return BranchState(state), payload
-        return table.state_without_record(txid, bytes.fromhex(forgotten), now_ms, retention_ms), ""
+    def find_all(
+        self, session: DriverSession, txids: Sequence[TxId], now_ms: int, retention_ms: int, ahead: Sequence[str]
+    ) -> dict[TxId, tuple[BranchState, str]]:
+        """Return each branch's state, and its encoded payload and result. The text is "" unless it is prepared."""
+        # Each txid has its own lookup, because outdated statistics turn an IN list into a scan. The subquery hides the
+        # name from PostgreSQL, which would choose the wrong index for a name that its statistics lack.
+        lookup = f"SELECT txid, state, payload FROM raftcoord_branches WHERE participant = (SELECT '{self._name}')"
+        queries = [f"{lookup} AND txid = '{txid}'" for txid in txids]
+        queries.append(f"SELECT NULL, NULL, forgotten FROM raftcoord_participants WHERE {self._filter}")
+        rows = {row[0]: row for row in execute(session, *ahead, " UNION ALL ".join(queries), reads=True).rows}
+        forgotten = bytes.fromhex(rows[None][2] if None in rows else "")
+        return {
+            txid: (BranchState(row[1]), row[2])
+            if (row := rows.get(str(txid)))
+            else (table.state_without_record(txid, forgotten, now_ms, retention_ms), "")
+            for txid in txids
+        }
 
-    def add(self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, payload: str = "") -> None:
+    def add(
+        self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, payload: str, ahead: Sequence[str]
+    ) -> None:
         """Insert a branch's row. Raises SqlError if another instance of the participant has already inserted it."""
         values = f"'{self._name}', '{txid}', '{state.value}', {now_ms}, '{payload}'"
-        execute(session, f"INSERT INTO raftcoord_branches VALUES ({values})")
+        execute(session, *ahead, f"INSERT INTO raftcoord_branches VALUES ({values})")
 
     def store_result(self, session: DriverSession, txid: TxId, text: str) -> bool:
         """Replace a prepared branch's stored payload and result. Returns False if it is no longer prepared."""
@@ -351,7 +362,15 @@ class Records:
         change = f"UPDATE raftcoord_branches SET state = 'prepared', payload = '{text}'"
         execute(session, f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'aborted'")
 
-    def end(self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, text: str | None = None) -> bool:
+    def end(
+        self,
+        session: DriverSession,
+        txid: TxId,
+        state: BranchState,
+        now_ms: int,
+        text: str | None = None,
+        ahead: Sequence[str] = (),
+    ) -> bool:
         """Move a prepared branch to its final ``state``. Returns False if another instance changed it first.
 
         If ``text`` is given, the stored payload and result must still equal it.
@@ -360,7 +379,7 @@ class Records:
         which = f"{self._filter} AND txid = '{txid}' AND state = 'prepared'"
         if text is not None:
             which += f" AND payload = '{text}'"
-        return execute(session, f"{change} WHERE {which}").touched == 1
+        return execute(session, *ahead, f"{change} WHERE {which}").touched == 1
 
     def list_prepared(self, session: DriverSession) -> set[TxId]:
         """Return the txids of all prepared branches."""

@@ -26,14 +26,14 @@ from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.core.participant import BranchState
-from raftcoord.databases.session import DriverSession
+from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError
 from raftcoord.participants import votes
 from raftcoord.participants.database import DatabaseBacked, VoteNo
 from raftcoord.participants.dispatch import Replies
 from raftcoord.participants.durable import commit_durably
 from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare, Reply, Request
-from raftcoord.participants.records import DatabaseBusy, begin
+from raftcoord.participants.records import DatabaseBusy, prepare_begin
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.types import Payload, TxId, Vote, VoteKind
 
@@ -256,7 +256,7 @@ class RemoteStep(_Step):
         """Call ``change`` in a new local transaction, commit durably, and return the result."""
 
         def work(session: DriverSession) -> _T:
-            begin(session)
+            execute(session, prepare_begin(session))
             result = change(session)
             left_s = ((self._current_call.deadline_ms or 0) - wall_ms()) / 1000
             commit_durably(session, max(left_s, self.outcome_timeout))

@@ -258,7 +258,7 @@ class SqliteSession(DriverSession):
 def _file_identity(path: str) -> tuple[int, int] | None:
     """Return the file's device and inode, or None if the file is missing or inaccessible."""
     try:
-        found = Path(path).stat()
+        found = os.stat(path)  # noqa: PTH116 - this runs before every statement, and Path is slow
     except OSError:
         return None
     return found.st_dev, found.st_ino

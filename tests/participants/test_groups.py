@@ -1,0 +1,226 @@
+"""Requests that share a DatabaseParticipant's transaction: their cost, and conflicts between instances."""
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord._internal.env import wall_ms
+from raftcoord.databases import drivers
+from raftcoord.databases.programs import Statement
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.participants.database import DatabaseParticipant, VoteNo
+from raftcoord.participants.interface import Abort, Commit, Prepare, Request
+from raftcoord.types import TxId, Vote, VoteKind
+from tests.participants import seat_participant
+from tests.participants.seat_participant import Speaking, rows
+
+YES, NO = VoteKind.YES, VoteKind.NO
+on_every_database = pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb"])
+on_servers = pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
+
+
+class Counter(DatabaseParticipant):
+    """Counts the calls of each function in the row that the payload names."""
+
+    after_next_reserve: Callable[[], object] | None = None
+    declines_errors = False
+
+    def count(self, connection: Any, column: str, row: int) -> None:
+        Speaking(connection).execute(f"UPDATE calls SET {column} = {column} + 1 WHERE id = {row}")
+
+    def reserve(self, connection: Any, row: int) -> None:
+        if not row:
+            raise VoteNo("no such row")
+        try:
+            self.count(connection, "reserved", row)
+        except Exception:
+            if self.declines_errors:
+                raise VoteNo("the database has failed") from None
+            raise
+        action, self.after_next_reserve = self.after_next_reserve, None
+        if action:
+            action()
+
+    def confirm(self, connection: Any, row: int) -> None:
+        self.count(connection, "confirmed", row)
+
+    def cancel(self, connection: Any, row: int) -> None:
+        self.count(connection, "cancelled", row)
+
+
+@pytest.fixture
+def url(kind: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setattr("raftcoord.participants.database.GROUP_COMMIT_S", 60.0)  # a busy machine ends groups early
+    if kind != "sqlite":
+        monkeypatch.setenv(seat_participant.SERVER, request.getfixturevalue(kind).url("{}"))
+    return seat_participant.url_in(tmp_path)
+
+
+@pytest.fixture
+def instances(url: str) -> Iterator[list[Counter]]:
+    with ExitStack() as stack:
+        made = [stack.enter_context(closing(Counter("counter", url))) for _ in range(2)]
+        run_sql(
+            url,
+            "CREATE TABLE calls (id INTEGER PRIMARY KEY, reserved INTEGER, confirmed INTEGER, cancelled INTEGER)",
+            "INSERT INTO calls VALUES (1, 0, 0, 0), (2, 0, 0, 0)",
+        )
+        yield made
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record the last statement of each of raftcoord's own round trips."""
+    found: list[str] = []
+    send = DriverSession._execute_all
+
+    def record(self: DriverSession, statement: Statement) -> Any:
+        found.append(statement.sql)
+        return send(self, statement)
+
+    monkeypatch.setattr(DriverSession, "_execute_all", record)
+    return found
+
+
+def run_sql(url: str, *statements: str) -> None:
+    with closing(drivers.connect(url)) as session:
+        session.answer_s = None
+        execute(session, *statements)
+
+
+def prepare(row: int) -> Prepare:
+    return Prepare(TxId.new(), row, wall_ms() + 60_000)
+
+
+def serve(participant: Counter, *requests: Request) -> list[object]:
+    return [reply.kind if isinstance(reply, Vote) else reply for _, reply in participant.run(requests)]
+
+
+def calls(url: str) -> list[tuple[Any, ...]]:
+    return rows(url, "SELECT reserved, confirmed, cancelled FROM calls ORDER BY id")
+
+
+@on_every_database
+def test_group_with_several_requests_for_one_branch_is_exact(
+    url: str, instances: list[Counter], sent: list[str]
+) -> None:
+    undone, late, done = prepare(1), prepare(1), prepare(2)
+    group = [undone, Abort(late.txid), done, done, Abort(undone.txid), late, undone, *[Commit(done.txid)] * 2]
+    assert serve(instances[0], *group) == [YES, None, YES, YES, None, NO, NO, None, None]
+    assert sent.count("COMMIT") == 1
+    assert calls(url) == [(1, 0, 1), (1, 1, 0)]
+
+
+@on_every_database
+def test_refusal_without_a_write_keeps_the_work_of_its_group(url: str, instances: list[Counter]) -> None:
+    expired = Prepare(TxId.new(), 2, wall_ms() - 1)
+    assert serve(instances[0], prepare(0), prepare(1), expired) == [NO, YES, NO]
+    assert calls(url) == [(1, 0, 0), (0, 0, 0)]
+
+
+@on_servers
+@pytest.mark.parametrize(
+    ("before", "other", "own", "reply", "expected"),
+    [
+        ([], "prepare", "prepare", YES, (1, 0, 0)),
+        ([], "abort", "prepare", NO, (0, 0, 0)),
+        ([], "prepare", "abort", None, (1, 0, 1)),
+        (["prepare"], "abort", "prepare", NO, (1, 0, 1)),
+        (["prepare"], "abort", "abort", None, (1, 0, 1)),
+        (["prepare"], "commit", "commit", None, (1, 1, 0)),
+    ],
+)
+def test_branch_that_another_instance_changes_during_a_group_is_exact(
+    url: str, instances: list[Counter], before: list[str], other: str, own: str, reply: object, expected: object
+) -> None:
+    one, two = instances
+    shared = prepare(2)
+    requests: dict[str, Request] = {"prepare": shared, "abort": Abort(shared.txid), "commit": Commit(shared.txid)}
+    serve(two, *[requests[each] for each in before])
+    one.after_next_reserve = lambda: serve(two, requests[other])
+    assert serve(one, prepare(1), requests[own]) == [YES, reply]
+    assert calls(url) == [(1, 0, 0), expected]
+
+
+@pytest.mark.parametrize(("kind", "declines_errors"), [("postgresql", False), ("postgresql", True), ("mariadb", False)])
+def test_deadlock_between_groups_pauses_them(
+    instances: list[Counter],
+    declines_errors: bool,
+    sent: list[str],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def count_commits(instance: Counter) -> int:
+        sent.clear()
+        serve(instance, prepare(1), prepare(2))
+        return sent.count("COMMIT")
+
+    caplog.set_level(logging.INFO, "raftcoord.participants")
+    monkeypatch.setattr("raftcoord.participants.database.monotonic", lambda: 1.0)
+    both_hold_a_row = threading.Barrier(2, timeout=30)
+    for each in instances:
+        each.after_next_reserve, each.declines_errors = both_hold_a_row.wait, declines_errors
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(serve, instances, [prepare(1), prepare(2)], [prepare(2), prepare(1)]))
+    assert max(map(count_commits, instances)) > 1
+    assert "participant counter commits each request separately" in caplog.text
+    monkeypatch.setattr("raftcoord.participants.database.monotonic", lambda: 60.0)
+    assert list(map(count_commits, instances)) == [1, 1]
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
+def test_request_in_a_group_costs_two_round_trips(instances: list[Counter], sent: list[str]) -> None:
+    group = [prepare(1) for _ in range(20)]
+    serve(instances[0], *group)
+    sent.clear()
+    serve(instances[0], *[Commit(each.txid) for each in group])
+    assert len(sent) == 2 * len(group) + 2
+
+
+def fill(name: str, count: int) -> str:
+    return (
+        f"INSERT INTO raftcoord_branches WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n "
+        f"WHERE i < {count}) SELECT '{name}', '{count}-' || i, 'committed', 0, '' FROM n"
+    )
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+@pytest.mark.parametrize(
+    "history",
+    [[], ["ANALYZE"], [fill("counter", 2), "ANALYZE"], [fill("older", 12_000), "ANALYZE"]],
+    ids=["never analysed", "analysed when empty", "analysed when small", "beside a large participant"],
+)
+def test_cost_of_a_branch_is_independent_of_statistics(
+    kind: str, url: str, instances: list[Counter], history: list[str]
+) -> None:
+    if kind == "postgresql":
+        run_sql(url, "ALTER TABLE raftcoord_branches SET (autovacuum_enabled = off)")
+    run_sql(url, *[sql.replace("ANALYZE", "ANALYZE raftcoord_branches") for sql in history], fill("counter", 10_000))
+    with closing(Counter("counter", url)) as participant:
+        session, costs = participant._sessions.get_session(), []
+        send = session.execute
+
+        def measure(statement: Statement) -> Any:
+            if "raftcoord_branches" in statement.sql:
+                explain = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement.sql}"
+                with session.connection.transaction(force_rollback=True):
+                    plan = session.connection.execute(explain).fetchone()[0][0]["Plan"]
+                costs.append(plan["Shared Hit Blocks"] + plan["Shared Read Blocks"])
+            return send(statement)
+
+        if kind == "postgresql":  # the cost is in pages
+            session.execute = measure  # type: ignore[method-assign]
+        else:  # the cost is in units of 20 instructions
+            session.connection.set_progress_handler(lambda: costs.append(1), 20)
+        for size in (1, 8):
+            costs.clear()
+            group = [prepare(1) for _ in range(size)]
+            assert serve(participant, *group) == [YES] * size
+            assert serve(participant, *[Commit(each.txid) for each in group]) == [None] * size
+            assert 0 < sum(costs) < 60 * size
