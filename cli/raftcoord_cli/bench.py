@@ -128,15 +128,45 @@ def clusters(output: Output, **given: Any) -> None:
     type=click.Choice(("leader", "any")),
     help="Send requests to the leader, as clients do, or to all nodes in turn. [default: leader]",
 )
+@click.option(
+    "--database",
+    "names",
+    type=click.Choice(("postgresql", "sqlite")),
+    multiple=True,
+    help="Run DatabaseParticipants on this kind of temporary database. Repeatable. The next four options need it.",
+)
+@click.option("--instances", type=click.IntRange(1, 8), help="Processes per participant. [default: 1]")
+@click.option("--concurrency", type=click.IntRange(1), help="Threads per process. [default: 1]")
+@click.option("--accounts", type=click.IntRange(1, 100_000), help="Accounts per participant. [default: 10000]")
+@click.option(
+    "--round-trip",
+    "round_trip_ms",
+    type=FiniteFloatRange(0),
+    help="Milliseconds added to each round trip to the database. [default: 0]",
+)
 @with_output
-def transfer(output: Output, **given: Any) -> None:
-    """Measure transactions over two SQLite participants.
+def transfer(output: Output, names: Sequence[str], **given: Any) -> None:
+    """Measure transactions over two participants.
 
-    The transactions run on a temporary cluster. CPU us: the CPU time of a transaction in microseconds, in total and by
-    process type.
+    The transactions run on a temporary cluster, by default with the built-in SQLite participant. CPU us: the CPU time
+    of a transaction in microseconds, in total and by process type.
+
+    With --database, the rate includes the time until the last confirm, and the balances are audited. plain: up to 60
+    threads commit each of the same statements without a coordinator. MB: the peak memory of a participant process.
     """
     from raftcoord.tools.bench import cluster
+    from raftcoord.tools.bench.participants import BankOptions, TransferRates, bench_participants
 
+    def print_progress(rates: TransferRates) -> None:
+        output.print_progress(f"{rates.database}, {rates.in_flight} in flight: {rates.coordinated.rate_per_s:,.0f}/s")
+
+    bank = _drop_unset_options({name: given.pop(name) for name in ("instances", "concurrency", "accounts")})
+    if names:
+        report = bench_participants(_make_options(given), names, BankOptions(**bank), print_progress)
+        output.print_result(report.to_json(), lambda: _build_transfers_table(report))
+        return
+    if bank or given["round_trip_ms"] is not None:
+        raise click.UsageError("--instances, --concurrency, --accounts and --round-trip need --database")
     _print_report(
         cluster.bench_transfer(_make_options(given), lambda measured: _print_measurement(output, measured)), output
     )
@@ -487,6 +517,21 @@ def _build_services_table(report: BenchReport) -> PrintedTable:
             cpu = _format_cpu_cells(rate.cpu_us_per_operation, roles)
             rows.append((each.case, str(each.workers), kind, f"{rate.rate_per_s:,.1f}", *more, *latencies, *cpu))
     return _build_compact_table(columns, rows)
+
+
+def _build_transfers_table(report: BenchReport) -> PrintedTable:
+    roles = ("participants", "databases", "nodes")
+    drops = {"in flight": 0, "transfers/s": 0, "plain/s": 1, "ratio": 0, "p50 ms": 4, "p99 ms": 5, "RTT ms": 1}
+    drops |= {"failed": 2, "MB": 3, "CPU us": 6}
+    rows = []
+    for each in report.results:
+        ours = each.coordinated
+        rates = (f"{ours.rate_per_s:,.1f}", f"{each.plain.rate_per_s:,.1f}")
+        figures = map(_format_number, (each.ratio, ours.latency_ms_p50, ours.latency_ms_p99, each.round_trip_ms))
+        memory = f"{each.peak_resident_bytes / 1e6:,.0f}" if each.peak_resident_bytes else ""
+        cpu = _format_cpu_cells(ours.cpu_us_per_operation, roles)
+        rows.append((each.database, str(each.in_flight), *rates, *figures, str(each.failed), memory, *cpu))
+    return _build_compact_table([Column("database"), *_numeric_columns(drops), *_cpu_columns(roles)], rows)
 
 
 def _build_orders_table(report: BenchReport) -> PrintedTable:

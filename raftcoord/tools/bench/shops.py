@@ -37,6 +37,30 @@ _POLL_S: Final = 0.1
 _T = TypeVar("_T")
 
 
+def create_databases(stack: ExitStack, kind: str, names: Sequence[str]) -> tuple[list[str], list[int | None]]:
+    """Create empty databases, which ``stack`` removes. Return their URLs, and their server's PID if they have one."""
+    if registry.get_database(kind).server is None:
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftcoord-bench-"))
+        for name in names:
+            with closing(sqlite3.connect(f"{directory}/{name}.db")) as file:
+                file.execute("PRAGMA journal_mode = WAL")
+        return [f"{kind}:///{quote(directory)}/{name}.db" for name in names], []
+    try:
+        server = DatabaseServer(kind, durable=True, settings={"max_connections": "400"})
+    except ServerNotInstalled as error:
+        raise ConfigError(f"{error}; or choose another database with --database") from None
+    stack.callback(server.stop)
+    server.start()
+    return [server.create_database(name) for name in names], [server.pid]
+
+
+def check_round_trip(kinds: Sequence[str], delay_ms: float) -> None:
+    """Raise ConfigError if a delay is requested for a database without a server."""
+    for database in map(registry.get_database, kinds):
+        if delay_ms and database.server is None:
+            raise ConfigError(f"--round-trip needs a database server, and {database.title} has none; omit the option")
+
+
 class ShopProcess:
     """Calls the methods of a ``Shop`` in a subprocess whose stderr goes to ``log``."""
 
@@ -77,21 +101,8 @@ class ShopDatabase:
         self, stack: ExitStack, name: str, cluster: DrillCluster, stop: threading.Event, delay_ms: float
     ) -> None:
         self.name, self.cluster, self._stop = name, cluster, stop
-        self.pids: list[int | None] = []
         database = registry.get_database(name)
-        if database.server is None:
-            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftcoord-bench-"))
-            self.url = f"{name}:///{quote(directory)}/shop.db"
-            with closing(sqlite3.connect(f"{directory}/shop.db")) as file:
-                file.execute("PRAGMA journal_mode = WAL")
-        else:
-            try:
-                server = DatabaseServer(name, durable=True, settings={"max_connections": "400"})
-            except ServerNotInstalled as error:
-                raise ConfigError(f"{error}; or choose another database with --database") from None
-            stack.callback(server.stop)
-            server.start()
-            self.url, self.pids = server.create_database("shop"), [server.pid]
+        (self.url,), self.pids = create_databases(stack, name, ["shop"])
         self.session = session = stack.enter_context(closing(drivers.connect(self.url)))
         session.run(session.dialect.create_marker_table())
         session.run(session.dialect.add_owner(Owner(cluster_of(cluster.config), BRANCH)))
@@ -135,9 +146,7 @@ def run_on_databases(
 
     The cluster has only one node, because single-database commits do not go through the cluster.
     """
-    for database in map(registry.get_database, names):
-        if delay_ms and database.server is None:
-            raise ConfigError(f"--round-trip needs a database server, and {database.title} has none; omit the option")
+    check_round_trip(names, delay_ms)
 
     def measure_all(cluster: DrillCluster, stop: threading.Event) -> BenchReport:
         results = []

@@ -101,6 +101,14 @@ def resident_bytes(pid: int | None) -> int | None:
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
+def peak_resident_bytes(pid: int | None) -> int | None:
+    """Return a process's largest resident memory so far, or None if it is unavailable."""
+    try:
+        return int((_PROC / str(pid) / "status").read_bytes().partition(b"VmHWM:")[2].split()[0]) * 1024
+    except (OSError, IndexError):
+        return None
+
+
 def disk_bytes(directory: Path) -> int:
     """Return the disk space used by the files in ``directory``, tolerating concurrent deletions."""
     return sum(_file_sizes(directory.iterdir()))
