@@ -322,7 +322,10 @@ class Records:
         # Each txid has its own lookup, because outdated statistics turn an IN list into a scan. The subquery hides the
         # name from PostgreSQL, which would choose the wrong index for a name that its statistics lack.
         lookup = f"SELECT txid, state, payload FROM raftcoord_branches WHERE participant = (SELECT '{self._name}')"
-        queries = [f"{lookup} AND txid = '{txid}'" for txid in txids]
+        if len(txids) > 1 and (for_each := session.database.statements.own.for_each_txid):
+            queries = [for_each.format(lookup=lookup, txids=",".join(map(str, txids)))]
+        else:
+            queries = [f"{lookup} AND txid = '{txid}'" for txid in txids]
         queries.append(f"SELECT NULL, NULL, forgotten FROM raftcoord_participants WHERE {self._filter}")
         rows = {row[0]: row for row in execute(session, *ahead, " UNION ALL ".join(queries), reads=True).rows}
         forgotten = bytes.fromhex(rows[None][2] if None in rows else "")
