@@ -322,7 +322,7 @@ class Records:
         # Each txid has its own lookup, because outdated statistics turn an IN list into a scan. The subquery hides the
         # name from PostgreSQL, which would choose the wrong index for a name that its statistics lack.
         lookup = f"SELECT txid, state, payload FROM raftcoord_branches WHERE participant = (SELECT '{self._name}')"
-        if len(txids) > 1 and (for_each := session.database.statements.own.for_each_txid):
+        if for_each := session.database.statements.own.for_each_txid:
             queries = [for_each.format(lookup=lookup, txids=",".join(map(str, txids)))]
         else:
             queries = [f"{lookup} AND txid = '{txid}'" for txid in txids]

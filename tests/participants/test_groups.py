@@ -193,8 +193,22 @@ def fill(name: str, count: int) -> str:
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 @pytest.mark.parametrize(
     "history",
-    [[], ["ANALYZE"], [fill("counter", 2), "ANALYZE"], [fill("older", 12_000), "ANALYZE"]],
-    ids=["never analysed", "analysed when empty", "analysed when small", "beside a large participant"],
+    [
+        [],
+        ["ANALYZE"],
+        [fill("counter", 2), "ANALYZE"],
+        [fill("older", 12_000), "ANALYZE"],
+        [fill("counter", 1), "ANALYZE"],
+        [fill("counter", 3000), "DELETE FROM raftcoord_branches", "ANALYZE"],
+    ],
+    ids=[
+        "never analysed",
+        "analysed when empty",
+        "analysed when small",
+        "beside a large participant",
+        "one row",
+        "pruned",
+    ],
 )
 def test_cost_of_a_branch_is_independent_of_statistics(
     kind: str, url: str, instances: list[Counter], history: list[str]
