@@ -11,13 +11,25 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
 
 from raftcoord._internal.strict_yaml import escape, expand, has_variable
 from raftcoord._internal.urls import Url, expand_url
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database
+from raftcoord.databases.urls import format_login
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import Branch, validate_name
+
+
+def format_sqlalchemy_url(url: Any) -> str:
+    """Return ``url`` with all parts percent-encoded. SQLAlchemy leaves spaces, or writes them as "+" in a query."""
+    login = format_login(url.username, str(url.password or ""))
+    server = str(url.create(url.drivername, host=url.host, port=url.port))
+    path = "" if url.database is None else f"/{quote(url.database, safe='/:')}"
+    query = urlencode(sorted(url.query.items()), doseq=True, quote_via=quote)
+    return server.replace("://", f"://{login}", 1) + path + (query and f"?{query}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +51,7 @@ class ResourceConfig:
 
         Variables are not expanded, and paths are relative to the working directory.
         """
+        url = format_sqlalchemy_url(url) if hasattr(url, "render_as_string") else url
         if not isinstance(url, str):
             raise LocalProtocolError(f"the resource {name!r} must be a database URL, got {type(url).__name__}")
         resource = cls(Branch(name), escape(url), directory=Path.cwd())

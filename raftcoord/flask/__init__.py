@@ -78,7 +78,7 @@ class Raftcoord:
     def init_app(self, app: Flask) -> None:
         """Register the extension, after ``db.init_app(app)``. This opens no connection and starts no thread.
 
-        It reads RAFTCOORD_URL, RAFTCOORD_BINDS, RAFTCOORD_WORKER and RAFTCOORD_OPTIONS from ``app.config``.
+        It reads RAFTCOORD_URL and raftcoord's other settings from ``app.config``.
 
         Raises:
             ConfigError: A setting is invalid, or ``db`` is not registered with the application.

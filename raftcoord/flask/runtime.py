@@ -19,12 +19,11 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from importlib.metadata import entry_points
 from typing import Any, Final
-from urllib.parse import quote, urlencode
 
 import click
 from flask import Flask, current_app, has_app_context
 from flask.cli import with_appcontext
-from sqlalchemy import URL, Engine
+from sqlalchemy import Engine
 
 from raftcoord._frameworks.tasks import get_home
 from raftcoord._internal import no_nodes
@@ -36,17 +35,22 @@ from raftcoord.client.own_resolver import start_resolver
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.integration import services_of
 from raftcoord.config import parse_url
-from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.urls import format_login
+from raftcoord.databases.resource_config import ResourceConfig, format_sqlalchemy_url
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable, did_you_mean
 from raftcoord.integrations.sqlalchemy import attach
-from raftcoord.steps import context
+from raftcoord.steps import context, orm_sessions
 from raftcoord.steps.worker import StepWorker
 from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
 
 _log: Final = logging.getLogger("raftcoord.flask")
 
-_SETTINGS: Final = ("RAFTCOORD_URL", "RAFTCOORD_BINDS", "RAFTCOORD_WORKER", "RAFTCOORD_OPTIONS")
+_SETTINGS: Final = (
+    "RAFTCOORD_URL",
+    "RAFTCOORD_BINDS",
+    "RAFTCOORD_WORKER",
+    "RAFTCOORD_OPTIONS",
+    "RAFTCOORD_COMMIT_AFTER_UNDO",
+)
 _OPTIONS: Final = (
     "name",
     "grace",
@@ -102,7 +106,7 @@ class AppState:
         except LocalProtocolError as error:
             raise ConfigError(f"{error}. Check RAFTCOORD_BINDS and RAFTCOORD_OPTIONS") from None
         self.home_name: str = names[None]
-        self.engine_urls = {name: _format_url(each.url) for name, each in self.engines.items()}
+        self.engine_urls = {name: format_sqlalchemy_url(each.url) for name, each in self.engines.items()}
         self.urls: dict[str, str] = {**self.engine_urls, **self.options.pop("resources", {})}
         self.test_client: Client | None = None
         self._processes: dict[int, _ProcessState] = {}
@@ -185,7 +189,7 @@ def _check_settings(config: Mapping[str, Any]) -> None:
         # Some applications copy the environment into their settings.
         if str(name).startswith("RAFTCOORD_") and name not in _SETTINGS and value != os.environ.get(name):
             raise ConfigError(f"app.config has the unknown setting {name}; the settings are {', '.join(_SETTINGS)}")
-    for name, kind in zip(_SETTINGS, (str, Mapping, bool, Mapping), strict=True):
+    for name, kind in zip(_SETTINGS, (str, Mapping, bool, Mapping, bool), strict=True):
         if name in config and not isinstance(config[name], kind) and (kind is bool or config[name] is not None):
             raise ConfigError(f"{name} must be a {kind.__name__}, got {type(config[name]).__name__}")
     for name in config.get("RAFTCOORD_OPTIONS") or ():
@@ -198,20 +202,12 @@ def _check_settings(config: Mapping[str, Any]) -> None:
 def register(app: Flask, engines: Mapping[str | None, Engine]) -> None:
     """Read the application's settings, and give its jobs an application context."""
     _states[app] = AppState(app, engines)
+    orm_sessions.watch()  # the worker starts later, while requests may be running the listeners
     context.job_context(_JOB_CONTEXT, lambda: getattr(_current_app(), "name", None), _open_job_context)
     if next(iter(context.HOOKS)) != _JOB_CONTEXT:  # it must be first, because the other hooks may write to `g`
         for name in list(context.HOOKS):
             if name != _JOB_CONTEXT:
                 context.HOOKS[name] = context.HOOKS.pop(name)
-
-
-def _format_url(url: URL) -> str:
-    """Return ``url`` with all parts percent-encoded. SQLAlchemy leaves spaces, or writes them as "+" in a query."""
-    login = format_login(url.username, str(url.password or ""))
-    server = str(URL.create(url.drivername, host=url.host, port=url.port))
-    path = "" if url.database is None else f"/{quote(url.database, safe='/:')}"
-    query = urlencode(sorted(url.query.items()), doseq=True, quote_via=quote)
-    return server.replace("://", f"://{login}", 1) + path + (query and f"?{query}")
 
 
 def get_state(app: Flask | None = None) -> AppState:

@@ -149,7 +149,9 @@ class ViewExchange(Exchange):
         if self._body:
             request.stream = io.BytesIO(self._body)
         return self._shared.call_view(
-            lambda: current_app.make_response(self._view()), lambda made: self.should_roll_back(made.status_code)
+            lambda: current_app.make_response(self._view()),
+            lambda made: self.should_roll_back(made.status_code),
+            commit_after_undo=current_app.config.get("RAFTCOORD_COMMIT_AFTER_UNDO", True),
         )
 
     def _restore_session(self) -> None:

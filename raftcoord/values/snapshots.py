@@ -242,6 +242,8 @@ class SnapshotEncoder:
                     attributes = state and {at: self._encode_attribute(each) for at, each in state.items()}
                     return ["subclass", [name, self._encode_builtin(content), attributes, has_access]]
         snapshot = self._encode_builtin(value)
+        if name == "asyncpg.pgproto.pgproto:UUID" and self._detail is DetailLevel.TYPES:  # it adds nothing to UUID
+            return snapshot
         if has_access:
             snapshot = ["subclass", ["", snapshot, {}, True]]
         return self._handle_lossy_value(

@@ -42,6 +42,12 @@ class Book(Base):
 
 
 AUTHORS = Base.metadata.tables["authors"]
+
+
+class User(Base):
+    __table__ = AUTHORS
+
+
 NAMES = select(Author.name).order_by(Author.id)
 SERVERS = ("postgresql", "mariadb")
 ISOLATION = {"postgresql": "SHOW transaction_isolation", "mariadb": "SELECT @@tx_isolation"}
@@ -658,6 +664,61 @@ def local_setting(p: Probe) -> Run:
     p.see(p.sql("SELECT current_setting('app.x'), current_setting('TimeZone')").one())
     yield None
     p.see(p.sql("SHOW TimeZone").scalar())
+
+
+def _load_without_books(p: Probe) -> Author:
+    query = select(Author).filter_by(id=1).outerjoin(Author.books.and_(Book.title == "other"))
+    return p.session.scalars(query.options(orm.contains_eager(Author.books))).unique().one()
+
+
+@program()
+def lock_after_filtered_load(p: Probe) -> Run:
+    yield None
+    books = (author := _load_without_books(p)).books
+    p.extra()
+    for load in orm.lazyload, orm.selectinload, orm.joinedload:
+        p.session.query(Author).options(load(Author.books)).with_for_update(of=Author).all()
+        p.see(len(author.books), author.books is books)
+        books.append(Book(title=load.__name__))
+    yield None
+
+
+@program()
+def lock_with_populate_existing(p: Probe) -> Run:
+    yield None
+    p.extra()
+    query = p.session.query(Author).with_for_update()
+    for each in query.populate_existing(), query.execution_options(populate_existing=True):
+        p.session.expire_all()
+        author = _load_without_books(p)
+        each.all()
+        p.see(len(author.books))
+    yield None
+
+
+@program()
+def lock_without_autoflush(p: Probe) -> Run:
+    yield None
+    p.extra()
+    (author := p.author(1)).books.append(untitled := Book())
+    author.rank = 7
+    with p.session.no_autoflush:
+        p.session.get(Author, 1, with_for_update=True)
+    p.session.query(Author).autoflush(False).with_for_update().all()
+    p.see(author.rank, len(author.books), untitled.id)
+    untitled.title = "second"
+    yield None
+
+
+@program("postgresql")
+def lock_of_changed_version(p: Probe) -> Run:
+    yield None
+    p.extra()
+    p.session.get_one(Book, 1).title = "mine"
+    p.bank.sql("UPDATE books SET version = 2")
+    with p.session.no_autoflush:
+        p.session.scalars(select(Book).with_for_update()).all()
+    yield None
 
 
 @program(*SERVERS)

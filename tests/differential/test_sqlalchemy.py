@@ -30,7 +30,7 @@ from raftcoord.flask import Raftcoord, runtime
 from raftcoord.integrations.sqlalchemy import AsyncSession, JoinTicket, Session, after_commit, attach
 from raftcoord.steps import context
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe, list_classes
+from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe, User, list_classes
 
 STREAMS = ("yield_per", "stream_results", "asynchronous_stream")
 FAILED_COMMITS = (
@@ -42,6 +42,11 @@ FAILED_COMMITS = (
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
+    "lock_behind_login": "A locking query behind a login",  # tests/releases/from_0_7/test_views.py
+    "retry_behind_login": "A repeated view loads objects again",  # tests/steps/test_fastapi_sessions.py
+    "redirect": "A redirect commits",  # tests/flask/test_views.py, as are the next two
+    "nested_context": "Flask: a nested application context",
+    "begin_in_view": "begin() in a decorated view",
     "states_after_commit": "Flask: commit() in a decorated view",
     "failed_commit_in_view": "Flask: a failed commit",
     "statement_events": "SQLAlchemy: a task on a plain session",
@@ -336,6 +341,17 @@ class FlaskSide(Side):
             return super().observe(name, extra)
 
 
+class LoginSide(FlaskSide):
+    """Runs programs behind a login, which has committed so that they observe the start of their transaction."""
+
+    def _create_session(self, options: dict[str, Any]) -> Any:
+        session = super()._create_session(options)
+        self._user = session.get_one(User, 3)
+        with patch.object(session, "expire_on_commit", False):
+            session.commit()
+        return session
+
+
 class UndecoratedSide(PlainSide, FlaskSide):
     """Runs programs in an undecorated view."""
 
@@ -480,7 +496,8 @@ def test_undecorated_flask_view_observes_the_same(world: World, driver: str, ext
 
 @pytest.mark.parametrize(("driver", "extra", "has_nodes"), flask_cases(EXTRAS, "key"))
 def test_decorated_flask_view_observes_the_same(world: World, driver: str, extra: str) -> None:
-    observed = observe_all(world, driver, extra, FlaskSide)
+    """Every second extra, including the key, runs behind a login."""
+    observed = observe_all(world, driver, extra, LoginSide if extra in EXTRAS[1::2] else FlaskSide)
     compare({name: (expect_in_view(name, driver, extra, plain), ours) for name, (plain, ours) in observed.items()})
 
 

@@ -12,7 +12,7 @@ import pytest
 from flask import Flask, abort, copy_current_request_context, flash, g, render_template_string, request, session
 from flask.views import MethodView
 from sqlalchemy import event, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import IntegrityError, InvalidRequestError
 
 from raftcoord import Aborted, LocalProtocolError, Refused
 from raftcoord.flask import form_key, testing
@@ -279,3 +279,44 @@ def test_listener_before_commit_finds_the_pending_objects(app: Flask, shop: Shop
 
     assert post(app, "/index").status_code == 200
     assert seen == [[name] for name in shop.orders] == [[each] for each in actions.split() if each in orders]
+
+
+@on_postgresql
+def test_redirect_commits_without_the_step_of_a_nested_context(app: Flask, shop: Shop) -> None:
+    @app.post("/nested")
+    @raft.atomic
+    def nested() -> Any:
+        with app.app_context():
+            charge_id = raft.session.step(charge, 950)
+        db.session.add(Order(name=charge_id))
+        return "", 302
+
+    assert (post(app, "/nested").status_code, shop.orders, paid()) == (302, ["charge-1"], [])
+
+
+@on_sqlite
+def test_error_of_begin_names_begin_nested(app: Flask) -> None:
+    app.post("/begin")(raft.atomic(lambda: db.session.begin()))
+    with pytest.raises(InvalidRequestError, match="begin_nested"):
+        post(app, "/begin")
+
+
+@on_sqlite
+def test_setting_refuses_commit_only_after_an_undone_step(shop: Shop, make_app: Any) -> None:
+    app = make_app(shop.engine_url, RAFTCOORD_COMMIT_AFTER_UNDO=False)
+
+    @app.post("/<how>")
+    @raft.atomic(**KEYED)
+    def save(how: str) -> str:
+        if how != "declined":
+            buy()
+        db.session.rollback()
+        db.session.add(Order(name=how))
+        if how == "commit":
+            db.session.commit()
+        return ""
+
+    for path in "/commit", "/return":
+        with pytest.raises(LocalProtocolError, match="RAFTCOORD_COMMIT_AFTER_UNDO"):
+            post(app, path)
+    assert (post(app, "/declined").status_code, shop.orders, paid()) == (200, ["declined"], [])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from operator import attrgetter
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,14 +18,19 @@ from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
 
 from raftcoord.fastapi import internals as of_fastapi
 from raftcoord.integrations.sqlalchemy import internals as of_sqlalchemy
+from tests.differential.sqlalchemy_programs import Author
 from tests.steps.engines import Account, web_client
 
 SQLALCHEMY = {
     "Session": "_execute_internal _get_impl _autoflush _flushing _trans_context_manager",
     "SessionTransaction": "_connections _connection_for_bind _new _dirty _deleted _prepare_impl _state "
     "_transaction_is_active",
-    "Connection": "_transaction _handle_dbapi_exception",
-    "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state",
+    "Connection": "_transaction _handle_dbapi_exception _is_autocommit_isolation",
+    "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state _with_options",
+    "options": "_sa_orm_load_options",
+    "load": "_extra_criteria",
+    "state": "_pending_mutations",
+    "collection": "_sa_adapter",
     "events": "_event_descriptors after_begin._clslevel",
     "Flask": "_db",
     "asyncpg": "_transaction _started _handle_exception",
@@ -54,14 +59,18 @@ def test_sqlalchemy_has_its_private_names() -> None:
         Account.metadata.create_all(session.connection())
         session.add(account := Account(name="me"))
         session.flush()
-        sqlalchemy.event.listen(session, "do_orm_execute", lambda state: selects.append(state.statement))
+        sqlalchemy.event.listen(session, "do_orm_execute", lambda state: selects.append(state))
         session.refresh(account)
         assert missing(
             SQLALCHEMY,
             Session=session,
             SessionTransaction=transaction,
             Connection=session.connection(),
-            Select=selects[0],
+            Select=selects[0].statement,
+            options=SimpleNamespace(**selects[0].local_execution_options),
+            load=orm.Load(Author).lazyload(Author.books).context[0],
+            state=sqlalchemy.inspect(account),
+            collection=Author().books,
             events=orm.Session.dispatch,
             Flask=SQLAlchemy().session.session_factory(),
             asyncpg=AsyncAdapt_asyncpg_connection,

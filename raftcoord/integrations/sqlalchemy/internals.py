@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
-from sqlalchemy import Select, column, orm
+from sqlalchemy import Select, TextClause, column, orm
 from sqlalchemy.engine import Connection, Engine, Transaction
 from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
@@ -21,17 +21,18 @@ _checked_dialects: set[type] = set()
 # -- sessions
 
 
-def intercept_loads(
-    kind: Any, before_execute: Callable[[Any, Any], Any], before_get: Callable[[Any, Any], None]
-) -> None:
+def intercept_loads(kind: Any, on_execute: Callable[..., Any], before_get: Callable[[Any, Any], None]) -> None:
     """Install two hooks on the Session subclass ``kind``.
 
-    ``before_execute(session, statement)`` returns the statement to execute. ``before_get(session, entity)`` is called
-    before each ``Session.get``.
+    ``on_execute(session, run, statement, execution_options)`` returns the result of ``run(statement)``.
+    ``before_get(session, entity)`` is called before each ``Session.get``.
     """
 
     def execute(session: Any, statement: Any, *args: Any, **options: Any) -> Any:
-        return super(kind, session)._execute_internal(before_execute(session, statement), *args, **options)
+        def run(statement: Any, **changed: Any) -> Any:
+            return super(kind, session)._execute_internal(statement, *args, **options | changed)
+
+        return on_execute(session, run, statement, options.get("execution_options") or {})
 
     def get(session: Any, entity: Any, *args: Any, **options: Any) -> Any:
         before_get(session, entity)
@@ -153,11 +154,66 @@ def fire_after_begin(transaction: SessionTransaction, connection: Connection) ->
     transaction.session.dispatch.after_begin(transaction.session, transaction, connection)
 
 
+# -- objects
+
+
+class SavedObject:
+    """An object's attributes and unflushed changes before a query with ``populate_existing``."""
+
+    def __init__(self, state: Any) -> None:
+        self.state, self.instance, self.values, self._run = state, state.obj(), dict(state.dict), state.runid
+        self._changes, self._backrefs = dict(state.committed_state), dict(state._pending_mutations)
+        collections = (each.key for each in state.mapper.relationships if each.uselist and each.key in self.values)
+        self._adapters = {name: getattr(self.values[name], "_sa_adapter", None) for name in collections}
+
+    @property
+    def is_reloaded(self) -> bool:
+        return bool(self.state.runid != self._run)
+
+    def restore(self, names: list[str]) -> None:
+        """Put back the unflushed changes, the values of ``with_expression`` and the attributes ``names``."""
+        state, mapper = self.state, self.state.mapper
+        expressions = (each.key for each in mapper.column_attrs if ("query_expression", True) in each.strategy_key)
+        names = [*names, *(name for name in expressions if name in self.values and state.dict.get(name) is None)]
+        if self._changes:  # their UPDATE must still compare the version that was read
+            names += [name for name in self.values if mapper.columns.get(name, ...) is mapper.version_id_col]
+            orm.attributes.flag_dirty(self.instance)
+            state.committed_state.update(self._changes)
+            state._pending_mutations.update(self._backrefs)
+        for name in (*names, *self._changes):
+            state.dict.pop(name, None)
+            if name in self.values:
+                state.dict[name] = self.values[name]
+            if (adapter := self._adapters.get(name)) is not None:
+                self.values[name]._sa_adapter, adapter.invalidated = adapter, False
+
+
 # -- statements
 
 
 def is_unlocked_select(statement: Any) -> bool:
     return isinstance(statement, Select) and statement._for_update_arg is None
+
+
+def looks_like_read(statement: Any) -> bool:
+    """Guess whether a statement only reads. Use this only to omit a warning."""
+    if isinstance(statement, TextClause):
+        return statement.text.lstrip().upper().startswith("SELECT")
+    return is_unlocked_select(statement) and not has_added_ctes(statement)
+
+
+def get_load_option(select: Any, given: Mapping[str, Any], name: str) -> bool:
+    """Return an option that the statement, the call's execution options or a Query can set."""
+    default = getattr(given.get("_sa_orm_load_options", orm.Query.load_options), f"_{name}")
+    return bool({**select.get_execution_options(), **given}.get(name, default))
+
+
+def find_filtered_collections(statement: Any) -> set[Any]:
+    """Return the collections that a query loads with ``contains_eager`` or ``and_``."""
+    options = getattr(statement, "_with_options", ())
+    loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
+    paths = (each.path.path for each in loads if "eager_from_alias" in each.local_opts or each._extra_criteria)
+    return {each for path in paths for each in path[-2:] if getattr(each, "uselist", False)}
 
 
 def entity_of(select: Any) -> Any:
@@ -233,6 +289,10 @@ def remove_connection(transaction: SessionTransaction, connection: Connection) -
 def fire_connection_event(connection: Connection, name: str, *arguments: Any) -> None:
     """Call the listeners of the connection, its engine and the Engine class."""
     getattr(connection.dispatch, name)(connection, *arguments)
+
+
+def is_autocommit(connection: Any) -> bool:
+    return connection._is_autocommit_isolation() or getattr(connection.connection, "autocommit", None) is True
 
 
 def transactional_options(connection: Any) -> set[str]:
@@ -311,6 +371,8 @@ def check_names() -> None:
         )
     require_names("SQLAlchemy", Select(), "_for_update_arg _propagate_attrs _independent_ctes _compile_options")
     require_names("SQLAlchemy", orm.Query([])._compile_options, "_for_refresh_state")
+    require_names("SQLAlchemy", orm.Query.load_options, "_autoflush _populate_existing")
+    require_names("SQLAlchemy", orm.InstanceState, "runid _pending_mutations")
     if "plugin_subject" not in Select(orm.Bundle("probe", column("id")))._propagate_attrs:
         raise make_unsupported_error("SQLAlchemy", "the statement attribute 'plugin_subject'")
 
@@ -318,7 +380,7 @@ def check_names() -> None:
 def check_connection(connection: Connection) -> None:
     """Raise ConfigError if a connection lacks a name. Only the first connection of each dialect is examined."""
     if (dialect := type(connection.dialect)) not in _checked_dialects:
-        require_names("SQLAlchemy", connection, "_transaction _handle_dbapi_exception")
+        require_names("SQLAlchemy", connection, "_transaction _handle_dbapi_exception _is_autocommit_isolation")
         if connection.dialect.driver == "asyncpg":
             require_names("SQLAlchemy", connection.connection.dbapi_connection, "_transaction _handle_exception")
         _checked_dialects.add(dialect)

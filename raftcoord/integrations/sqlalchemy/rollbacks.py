@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import ExitStack
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from sqlalchemy import event
@@ -17,6 +18,7 @@ from raftcoord._frameworks.idempotency import ErrorResponse
 from raftcoord._internal.log_once import warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
+from raftcoord.steps.undo import UNKNOWN
 
 if TYPE_CHECKING:
     from raftcoord.integrations.sqlalchemy.shared import SharedSession
@@ -37,11 +39,13 @@ class FailedAfterCommit(Exception):
 class ViewCall:
     """One call of a view, inside an attempt of ``SharedSession.run``."""
 
-    def __init__(self, shared: SharedSession) -> None:
+    def __init__(self, shared: SharedSession, *, commit_after_undo: bool) -> None:
         self._shared, self._session, self._atomic = shared, shared.session, shared.session._atomic
         assert self._atomic.request is not None
         self._request = self._atomic.request
-        self._cleanup = ExitStack()
+        self._cleanup, self._may_commit_after_undo = ExitStack(), commit_after_undo
+        self._undone = ""
+        """The names of the steps that had returned before the rollback."""
         self._is_rolled_back = self._has_committed = False
 
     def run(self, view: Callable[[], _T], is_failure: Callable[[_T], bool]) -> _T:
@@ -70,6 +74,16 @@ class ViewCall:
             self._cleanup.close()
             internals.set_block(session, block)
         if self._is_rolled_back:
+            status = getattr(response, "status_code", 0)
+            if self._undone and status < HTTPStatus.BAD_REQUEST and not is_failure(response):
+                _log.error(
+                    "%s returned status %d, but its rollback() or close() undoes these steps: %s. If the request has "
+                    "failed, return a status of 400 or higher. %s",
+                    self._shared.name,
+                    status,
+                    self._undone,
+                    _ADVICE,
+                )
             raise ErrorResponse(response)
         muted = internals.filter_listeners(session, ["before_commit"], lambda _: False)  # they have already run
         self._shared.attempt_cleanup.enter_context(muted)
@@ -87,6 +101,8 @@ class ViewCall:
 
     def _on_rollback(self) -> None:
         self._is_rolled_back = True
+        steps = self._request.known.items()
+        self._undone = ", ".join(f"{each.step.name} ({key})" for key, each in steps if each.result is not UNKNOWN)
         self._atomic.request, self._atomic.has_lost_key = None, self._request.has_key
         self._cleanup.callback(self._session.rollback)
         for name, listener in ("before_commit", self._before_commit), ("after_commit", self._after_commit):
@@ -111,6 +127,11 @@ class ViewCall:
     def _before_commit(self, session: Any) -> None:
         if not session.in_nested_transaction():
             self._check_can_succeed()
+            if self._undone and not self._may_commit_after_undo:
+                raise LocalProtocolError(
+                    f"{self._shared.name} cannot commit, because its rollback() or close() undoes {self._undone}, and "
+                    f"RAFTCOORD_COMMIT_AFTER_UNDO is False. Nothing was committed. {_ADVICE}"
+                )
 
     def _after_commit(self, session: Any) -> None:
         if not session.in_nested_transaction():

@@ -23,9 +23,10 @@ from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.isolation import parse_isolation_level
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.connecting import has_level
+from raftcoord.integrations.sqlalchemy.locked_rows import LockedRows
 from raftcoord.integrations.sqlalchemy.rollbacks import FailedAfterCommit, ViewCall
 from raftcoord.steps.request import Request
 
@@ -48,6 +49,9 @@ class SharedSession:
         self._block = internals.get_block(session)
         self._expires = session.expire_on_commit
         self._has_work = session._has_work
+        self._has_changes = bool(session._may_have_written or session.new or session.dirty or session.deleted) or (
+            self._earlier is not None and internals.has_flushed_changes(self._earlier)
+        )
         self._loaded: list[Any] = []
         self._is_committed = False
         self.has_deferred_commit = False
@@ -62,6 +66,7 @@ class SharedSession:
         internals.set_block(self.session, None)
         self.session._atomic.instead_of_commit = self.defer_commit
         self.session._atomic.reloads_locked_rows = bool(self.session.identity_map)
+        self.session._locked_rows = LockedRows(self.session)
         self.session.expire_on_commit = False  # background tasks read the objects, perhaps after the session's end
         return self
 
@@ -72,7 +77,7 @@ class SharedSession:
                 self._roll_back_dependency_transaction()
         finally:
             session.expire_on_commit, session._atomic.instead_of_commit = self._expires, None
-            session._atomic.reloads_locked_rows, session._atomic.before_load = False, None
+            session._atomic.reloads_locked_rows, session._atomic.before_load, session._locked_rows = False, None, None
             session._expired_values.end_loan(keep=session._atomic.awaits_caller)  # a joined view's listeners run later
             if isinstance(self._block, SessionTransaction):
                 # A dependency's `with sessions.begin()` must still commit the writes that follow the endpoint.
@@ -83,7 +88,7 @@ class SharedSession:
                 f"{self.name} called session.commit() and then failed, so even the changes made before that call "
                 "were rolled back. Use a separate session for a change that must survive a failure",
             )
-        if self._has_work and not self._is_committed:
+        if self._has_changes and not self._is_committed:
             warn_once(
                 _log,
                 f"a request to {self.name} failed or was answered with a stored response, so any uncommitted changes "
@@ -142,13 +147,13 @@ class SharedSession:
         if atomic.has_txid:  # a branch cannot be renamed
             self._roll_back_dependency_transaction()
 
-    def call_view(self, view: Callable[[], _T], is_failure: Callable[[_T], bool]) -> _T:
+    def call_view(self, view: Callable[[], _T], is_failure: Callable[[_T], bool], *, commit_after_undo: bool) -> _T:
         """Inside ``run``, call a view that may roll back and continue. Flush, unless its response ``is_failure``.
 
         After a rollback, this raises ErrorResponse with the view's response.
         """
         self.has_deferred_commit = False
-        return ViewCall(self).run(view, is_failure)
+        return ViewCall(self, commit_after_undo=commit_after_undo).run(view, is_failure)
 
     def run(self, request: Request, work: Callable[[], _T], attempts: int, join: Join | None = None) -> _T:
         """Run ``work`` with retries, continuing the dependencies' transaction, and return its result.
@@ -182,6 +187,11 @@ class SharedSession:
             nonlocal last
             is_repeat = last is not None or session.get_transaction() is not self._earlier
             with self.attempt_cleanup, session._attempt(request, self._level) as last:
+                if is_repeat and self._has_work:  # a form's duplicate has waited for a request that has failed
+                    raise Unavailable(
+                        f"{self.name} did not run, because the request's earlier writes, locks and settings were "
+                        "rolled back. Send the request again"
+                    )
                 for each, names in loaded if is_repeat else ():
                     if names and each in session:  # asynchronous code cannot load expired attributes
                         session.refresh(each, names)
