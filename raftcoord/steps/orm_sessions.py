@@ -14,12 +14,12 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from raftcoord._internal import user_code
 
@@ -37,7 +37,10 @@ class _Transaction:
 
     number: int = field(default_factory=_numbers.__next__)
     thread: int = field(default_factory=lambda: threading.get_ident())  # gevent may replace the function later
-    task: asyncio.Task[Any] | None = field(default_factory=user_code.current_task)
+    task: ref[asyncio.Task[Any]] | None = field(
+        default_factory=lambda: ref(own) if (own := user_code.current_task()) else None
+    )
+    """Weak, because a task's error or context can refer to the session, which is this object's weak key."""
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())
     is_shared: bool = False
     may_have_written: bool = False
@@ -49,6 +52,8 @@ _latest: Final[WeakKeyDictionary[Any, _Transaction]] = WeakKeyDictionary()
 """The last transaction that any job began in each session."""
 _session_of: Final[WeakKeyDictionary[Any, ref[Any]]] = WeakKeyDictionary()
 """The last session in which a job used each connection."""
+LOADED: Final = ContextVar[WeakSet[Any]]("raftcoord_loaded")
+"""The states of the unexpired objects that the running job has left in its sessions."""
 
 
 def watch() -> None:
@@ -123,6 +128,7 @@ def roll_back_after_job() -> Iterator[Callable[..., Any]]:
         if job.must_roll_back:
             for session, begun in job.list_abandoned():
                 _roll_back(session, begun)
+            LOADED.get(WeakSet()).update(job.list_loaded())
 
 
 @dataclass
@@ -135,9 +141,17 @@ class _Job:
         """Yield the job's open transactions that began in this thread, unless their task continues."""
         for reference in self.transactions.keyrefs():
             if (session := reference()) and session.in_transaction() and (begun := self.transactions.get(session)):
-                has_ended = begun.task is None or begun.task.done() or begun.task is user_code.current_task()
+                task = begun.task() if begun.task else None
+                has_ended = task is None or task.done() or task is user_code.current_task()
                 if begun.number > self.number and begun.thread == threading.get_ident() and has_ended:
                     yield session, begun
+
+    def list_loaded(self) -> Iterator[Any]:
+        """Yield the states of the unexpired objects in the sessions that the job has finished using."""
+        for reference in self.transactions.keyrefs():
+            begun = self.transactions.get(session) if (session := reference()) else None
+            if session and begun and begun.number > self.number and not session.in_transaction():
+                yield from (each for each in session.identity_map.all_states() if not each.expired)
 
     def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call the job's function, as ``user_code.call`` does."""
@@ -171,5 +185,17 @@ def _roll_back(session: Any, begun: _Transaction) -> None:
                     session.rollback()
                 else:  # this also rolls back, but does not expire objects that the application has cached
                     session.get_transaction().close()
+                _leave_zope_transaction(session)
             except Exception as error:  # the job's own result stands
                 _log.warning("a session that a job left open could not be rolled back: %s", type(error).__name__)
+
+
+def _leave_zope_transaction(session: Any) -> None:
+    """Remove the session's data manager, if it has one. It would try to commit the transaction that has ended."""
+    if "zope.sqlalchemy" in sys.modules:
+        zope = sys.modules["transaction"]
+        with suppress(zope.interfaces.NoTransaction):
+            current = zope.get()  # aborting it would also discard the work of a request that runs an undo
+            for manager in [each for each in current._resources if getattr(each, "session", None) is session]:
+                manager.abort(current)
+                current._unjoin(manager)

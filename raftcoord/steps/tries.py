@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import gc
 import logging
+import time
 from collections.abc import Callable
 from contextvars import copy_context
-from typing import Final
+from typing import Any, Final
+from weakref import WeakSet, ref
 
 from raftcoord import limits
 from raftcoord._internal import failure_points
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Point
+from raftcoord._internal.log_once import warn_once
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import RaftcoordError, Refused
 from raftcoord.steps import context
 from raftcoord.steps.functions import TASKS
 from raftcoord.steps.jobs import Jobs, format_error
+from raftcoord.steps.orm_sessions import LOADED
 from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.states import Job, JobState, Transition
 from raftcoord.steps.store import Store
@@ -28,6 +33,38 @@ _CRASH_LOOP_MESSAGE: Final = (
     f"its process ended during {limits.JOB_DEATHS_MAX} tries in a row; it may use too much memory, or run longer than "
     "the process lives. Correct the cause, and use `raftcoord job release ID`"
 )
+_COLLECTIONS_MAX: Final = 1_000
+
+_cached: Final[WeakSet[Any]] = WeakSet()
+"""The states of jobs' objects that have survived a garbage collection, because the application refers to them."""
+
+
+def run_isolated(name: str, run_job: Callable[..., object], *arguments: object) -> None:
+    """Run a job in a copy of the context, then free the objects that only reference cycles keep in its sessions.
+
+    The next job would read their old values. Expiring them would break the objects that the application has cached.
+    """
+    context, loaded = copy_context(), WeakSet[Any]()
+    context.run(LOADED.set, loaded)
+    context.run(run_job, *arguments)
+    del context  # the job's variables may refer to its objects
+    if any(each not in _cached for each in loaded):
+        warn_once(
+            _log,
+            f"the job {name} left objects in an open SQLAlchemy session, which costs a garbage collection. Call the "
+            "session's remove() or close() in a finally block",
+        )
+        _collect_garbage()
+        _cached.update(loaded)
+
+
+def _collect_garbage() -> None:
+    probe = ref(type("Probe", (), {}))  # a class is always part of a cycle
+    for _ in range(_COLLECTIONS_MAX):
+        gc.collect()  # does nothing while another thread is collecting
+        if probe() is None:
+            return
+        time.sleep(0.001)
 
 
 class JobRunner:
@@ -55,7 +92,7 @@ class JobRunner:
         elif (leased := jobs.lease(job)) is not None:
             if leased.expired_lease_count:
                 self._log_failure(jobs, job, leased.last_error, None)
-            copy_context().run(call, leased)  # what the job sets must not reach its caller or the next job
+            run_isolated(job.name, call, leased)  # what the job sets must not reach its caller or the next job
 
     def fail(self, jobs: Jobs, job: Job, error: BaseException) -> None:
         self._log_failure(jobs, job, format_error(error), error)

@@ -77,7 +77,8 @@ class Alchemy(Driver):
         self.db = orm.scoped_session(orm.sessionmaker(self.engine, class_=Session, client=self.client, timeout=60))
         self.plain = orm.Session(self.engine)
         sessions = async_sessionmaker(create_async_engine(self.engine.url))
-        self.async_db = async_scoped_session(sessions, asyncio.current_task)
+        # The registry would keep a task that is its key, and with it the local variables of a failed job.
+        self.async_db = async_scoped_session(sessions, lambda: (task := asyncio.current_task()) and task.get_name())
 
         @event.listens_for(self.engine, "checkout")
         def set_tenant(raw: Any, *_: Any) -> None:

@@ -1,4 +1,4 @@
-"""Prints each pair of things whose second differs from the same thing in a new process.
+"""Prints each pair of things whose second differs from the same thing in a new process, or whose first is not freed.
 
     python -m tests.in_a_row.harness APPLICATION URL common|all
 
@@ -7,6 +7,7 @@ A thing is a transaction, job or command. Add one in ``list_things``, and it is 
 
 from __future__ import annotations
 
+import gc
 import logging
 import multiprocessing
 import os
@@ -21,6 +22,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import psycopg
 from django.db import transaction
@@ -39,9 +41,21 @@ app: applications.Driver
 planned: dict[str, str] = {}
 """How each job's first try ends. Its later tries do nothing."""
 seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
+started: list[str] = []
+alive: WeakKeyDictionary[Local, int] = WeakKeyDictionary()
+"""The position of the thing that created each object."""
+
+
+class Local:
+    """An object that a thing's context refers to, and so does the traceback of its error."""
+
+
+LOCAL: Final = ContextVar[Local]("local")
 
 
 def finish(end: str) -> None:
+    alive[local := Local()] = len(started) - 1
+    LOCAL.set(local)
     if error := ENDS[end]:
         raise error
 
@@ -196,12 +210,27 @@ def observe(thing: Callable[[], Any], admin: psycopg.Connection[Any]) -> dict[st
 
 def run_in_order(name: str, url: str, titles: list[str]) -> list[dict[str, Any]]:
     global app
+    gc.freeze()  # makes collections fast
     for number in SIGNALS:
         signal.signal(number, signal.default_int_handler)
     USER.set("the user of the request")
     app, things = getattr(applications, name)(url), list_things(name)
     with psycopg.connect(url, autocommit=True) as admin:
-        return [observe(things[title], admin) for title in titles]
+        observed = []
+        for title in titles:
+            started.append(title)
+            observed.append(observe(things[title], admin))
+    LOCAL.set(Local())
+    with suppress(AssertionError):  # a worker may still be finishing
+        until(lambda: not list_kept(), seconds=5)
+    kept = list_kept()
+    return [found | {"first is freed": position - 1 not in kept} for position, found in enumerate(observed)]
+
+
+def list_kept() -> set[int]:
+    """Return the positions of the things whose objects are in memory, except the last thing."""
+    gc.collect()
+    return set(alive.values()) - {len(started) - 1}
 
 
 def main(name: str, url: str, width: str) -> None:
