@@ -114,7 +114,7 @@ def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]
             id=code,
         )
         for alias in databases or ()
-        if alias in aliases and _query_flag(alias, _PREPARE_DISABLED_QUERIES)
+        if alias in aliases and conf.load().has_nodes and _query_flag(alias, _PREPARE_DISABLED_QUERIES)
     ] + [
         checks.Warning(
             f'DATABASES["{alias}"] is read-only, but atomic() includes this database when it is called without aliases',

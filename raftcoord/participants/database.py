@@ -59,7 +59,7 @@ from raftcoord.participants.records import (
     ThreadSessions,
     prepare_begin,
     statement_timeout,
-    write,
+    write_schema,
 )
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
@@ -359,7 +359,7 @@ class DatabaseBacked(ManagedParticipant):
         self._records.create(session)
         with statement_timeout(session, None):  # CREATE INDEX can take any time
             for sql in self.schema:
-                write(session, sql)
+                write_schema(session, sql)
 
     def _read_state_record(self) -> StateRecord:
         own = self._sessions.retry(self._records.read_state)

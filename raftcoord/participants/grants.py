@@ -8,9 +8,11 @@ cannot distinguish a gateway's role from that of another instance or a backup.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import Final
 
 from raftcoord._internal.log_once import warn_once
+from raftcoord.databases.programs import SqlError
 from raftcoord.databases.session import DriverSession, execute
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -28,7 +30,7 @@ CLOSE_NEW_TABLES: Final = f"""DO $$ BEGIN EXECUTE (SELECT coalesce({_REVOKE}, 'S
 
 _FIND_OPEN_TABLES: Final = f"""SELECT {_REVOKE} {_GRANTS} AND NOT relrowsecurity
     AND (a.grantee = 0 OR pg_has_role(relowner, 'USAGE') OR NOT pg_has_role(a.grantee, 'USAGE'))
-    AND (a.grantee = 0 OR {_HAS_NO_LOGIN} OR a.grantee IN (SELECT (aclexplode(defaclacl)).grantee FROM pg_default_acl
+    AND (a.grantee = 0 OR {{no_login}} OR a.grantee IN (SELECT (aclexplode(defaclacl)).grantee FROM pg_default_acl
         WHERE defaclrole = relowner AND defaclobjtype = 'r' AND defaclnamespace IN (0, relnamespace)))"""
 """Skips the roles that give this session its access, and logins that were granted the tables explicitly."""
 
@@ -42,9 +44,16 @@ def describe_missing_grant(session: DriverSession) -> str:
     )
 
 
+def _find_revoke(session: DriverSession) -> str:
+    for no_login in (_HAS_NO_LOGIN, "false"):  # a shared server may hide pg_roles, or the other catalogs too
+        with suppress(SqlError):
+            return str(execute(session, _FIND_OPEN_TABLES.format(no_login=no_login), reads=True).rows[0][0] or "")
+    return ""
+
+
 def warn_if_open(session: DriverSession) -> None:
     """Log a warning with the SQL that closes the tables, if they are open to other roles."""
-    if revoke := execute(session, _FIND_OPEN_TABLES, reads=True).rows[0][0]:
+    if revoke := _find_revoke(session):
         warn_once(
             _log,
             "other roles have access to the participant's stored payloads. Leave out any role that your participants "

@@ -70,8 +70,11 @@ _SERVER_MARGIN_S: Final = 2.0
 
 _PERMISSION_DENIED: Final = "42501"
 _UNDEFINED_TABLE: Final = "42P01"
+_UNDEFINED_OBJECT: Final = "42704"
 _NOT_IN_TRANSACTION: Final = ("25001", "2D000")
 """PostgreSQL's errors for statements that cannot run in a transaction, such as CREATE INDEX CONCURRENTLY."""
+
+_OWN_LOCK_WAIT: Final = "SELECT 1 FROM pg_catalog.pg_settings WHERE name = 'lock_timeout' AND source = 'session'"
 
 _T = TypeVar("_T")
 
@@ -116,7 +119,33 @@ def prepare_begin(session: DriverSession, limit_s: float = 0.0) -> str:
 
 def write(session: DriverSession, *statements: str) -> None:
     """Run statements outside a transaction, durably and with the participant's lock timeout."""
-    if settings := [*_local_settings(session), *session.database.statements.own.commit_settings]:
+    _execute_with(session, [*_local_settings(session), *session.database.statements.own.commit_settings], *statements)
+
+
+def write_schema(session: DriverSession, sql: str) -> None:
+    """Like ``write``, for a statement of the user's ``schema``. It keeps the settings of the earlier statements."""
+    if settings := [] if session.is_in_transaction() else _local_settings(session):
+        with suppress(SqlError):  # a shared server may hide its settings
+            if execute(session, _OWN_LOCK_WAIT, reads=True).rows:
+                settings = []
+        # The usual commit settings are a query, and SET TRANSACTION cannot follow a query.
+        if execute(session, "SHOW synchronous_commit", reads=True).rows[0][0] in ("off", "local"):
+            settings.append("SET LOCAL synchronous_commit = on")
+    _execute_with(session, settings, sql)
+
+
+def _create_tables(session: DriverSession, *, closes: bool) -> None:
+    tables = [sql.format(text=session.database.statements.own.text) for sql in _TABLES]
+    try:
+        write(session, *tables, *([grants.CLOSE_NEW_TABLES] if closes else []))
+    except SqlError as error:
+        if error.code not in (_PERMISSION_DENIED, _UNDEFINED_OBJECT):
+            raise
+        write(session, *tables)  # without pg_roles or PL/pgSQL, open tables only cause a warning
+
+
+def _execute_with(session: DriverSession, settings: list[str], *statements: str) -> None:
+    if settings:
         try:
             execute(session, "; ".join([*settings, *statements]))  # one implicit transaction
             return
@@ -255,9 +284,8 @@ class Records:
             known = self.read_state(session)
         except SqlError as error:
             known = None
-            tables = [sql.format(text=session.database.statements.own.text) for sql in _TABLES]
             try:
-                write(session, *tables, *([grants.CLOSE_NEW_TABLES] if error.code == _UNDEFINED_TABLE else []))
+                _create_tables(session, closes=error.code == _UNDEFINED_TABLE)
                 self.read_state(session)
             except SqlError:
                 if error.code == _PERMISSION_DENIED:

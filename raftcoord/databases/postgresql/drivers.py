@@ -81,6 +81,7 @@ _PLAN_USES: Final = 1_000
 """Cached plans are discarded after this many statements, because a plan made for a small table scans all rows."""
 _UNPREPARED_USES: Final = 12
 """How many statements with values run unprepared first. Preparing would slow down a short-lived connection."""
+_PSYCOPG_PACKAGES: Final = ("psycopg", "psycopg_binary", "psycopg_c")
 _UNBINDABLE_PATTERN: Final = re.compile(r"[\x00\ud800-\udfff]")
 
 
@@ -282,6 +283,9 @@ class _PsycopgBase(_PostgreSqlBase):
             return False
         if self._prepared is not None:
             return statement.sql in self._prepared or len(self._prepared) < _PREPARED_STATEMENTS_MAX
+        for kind in {type(each) for each in statement.values if each is not None}:
+            if self.connection.adapters.get_dumper(kind, "s").__module__.partition(".")[0] not in _PSYCOPG_PACKAGES:
+                return False  # the application's adapter may change a value, such as an empty string to NULL
         return self.is_in_transaction()  # otherwise BEGIN or the preamble would need its own round trip
 
     def check_fit(self) -> None:
