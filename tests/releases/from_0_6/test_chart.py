@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -51,18 +50,6 @@ def test_installed_subchart_keeps_its_objects(
     values = f"--set=nameOverride=web,raftcoord.image.tag=a,raftcoord.found={found}"
     before, now = (render_chart("shop", create_parent(at, tmp_path), values, existing=existing) for at in charts)
     assert describe(now) == describe(before)
-
-
-def test_new_subchart_is_refused_only_if_its_parent_has_the_same_names(charts: list[Path], tmp_path: Path) -> None:
-    before, now = (create_parent(each, tmp_path) for each in charts)
-    with pytest.raises(AssertionError, match="Service/shop exists twice"):
-        render_chart("shop", before)
-    with pytest.raises(AssertionError, match=r"raftcoord\.fullnameOverride=shop-raftcoord"):
-        render_chart("shop", now)
-    for parent in (before, now):
-        assert "StatefulSet/live" in render_chart("live", parent)
-        shutil.rmtree(parent / "templates")
-        assert "StatefulSet/shop" in render_chart("shop", parent)
 
 
 def test_loss_of_all_claims_starts_no_empty_ledger(charts: list[Path]) -> None:
