@@ -434,6 +434,7 @@ class HomeBranch:
 
         inserting = branch.session.dialect.with_lock_timeout(insert(), request.wait_ms)
         self._record_key_ownership(is_ours=await self._write(branch, inserting))
+        await request.release_lease()
 
     def _record_key_ownership(self, *, is_ours: bool) -> None:
         self.request.has_met_key, self.request.is_duplicate = True, not is_ours

@@ -20,6 +20,7 @@ from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError
 from raftcoord.steps import operations, values
 from raftcoord.steps.home import Home
 from raftcoord.steps.interfaces import Join, Services
+from raftcoord.steps.key_lease import KeyLease
 from raftcoord.steps.states import RequestId
 from raftcoord.steps.store import Store, StoredKey
 from raftcoord.steps.undo import KnownStep, Undoer
@@ -153,7 +154,8 @@ class Request(ProcessBound):
         elif function is not None and self.has_key:
             self._operation = values.importable_name(function)
         self._attempts: list[str] = []
-        self.wait_ms = 0
+        self.wait_ms, self._timeout = 0, 0.0
+        self._lease: KeyLease | None = None
         self.known: dict[str, KnownStep] = {}
         """The steps that this request's attempts have called or reused, keyed by id."""
         self.open_steps: set[str] = set()
@@ -180,7 +182,7 @@ class Request(ProcessBound):
 
     def begin_attempt(self, txid: TxId, timeout: float) -> None:
         self.txid, self.has_met_key, self.is_duplicate, self.has_tasks = txid, False, False, False
-        self.kept_steps = set()
+        self.kept_steps, self._timeout = set(), timeout
         self._attempts.append(str(txid))
         self.wait_ms = max(1, round(1000 * (min(DUPLICATE_WAIT_S, timeout / 2) if self.is_http else timeout / 2)))
 
@@ -277,12 +279,37 @@ class Request(ProcessBound):
             pass  # the caller reports ``error``
         return None
 
-    def _wait_for_key(self, store: Store, txid: TxId) -> None:
-        until = monotonic() + self.wait_ms / 1000
-        while not store.wait_for_key(self.build_key_row(store)._replace(txid=str(txid)), self.wait_ms):
+    def _wait_for_key(self, store: Store, txid: TxId, lease: KeyLease | None = None) -> bool:
+        """Wait for ``lease`` and the key's other transactions, and return whether the key is unused."""
+        wait_s = self._timeout if lease and store.file else self.wait_ms / 1000  # in SQLite, any writer blocks the key
+        until, row = monotonic() + wait_s, self.build_key_row(store)._replace(txid=str(txid))
+        while True:
+            if lease is None or lease.try_acquire():
+                lease, left_ms = None, max(1, round((until - monotonic()) * 1000))
+                if (is_unused := store.wait_for_key(row, left_ms)) is not None:
+                    return is_unused
             if monotonic() >= until:
                 raise self.make_in_progress_error()
-            sleep(_POLL_S)  # SQLite does not wait for a prepared branch
+            sleep(_POLL_S)  # a lease cannot be awaited, and SQLite does not wait for a prepared branch
+
+    async def lease_key(self, store: Store) -> None:
+        """Wait for the key's other attempts, and make later ones wait until ``release_lease``.
+
+        Raises RequestInProgress if this attempt is a duplicate.
+        """
+        assert self.txid is not None
+        self._lease = KeyLease(store, self.id, self.txid, self._timeout)
+        with store.convert_errors(), suppress(RequestInProgress):
+            if await self.call(self._wait_for_key, store, self.txid, self._lease):
+                return
+        self.has_met_key = self.is_duplicate = True
+        raise self.make_in_progress_error()
+
+    async def release_lease(self) -> None:
+        """Release the lease, if there is one. Call this when the attempt has inserted the key, and when it ends."""
+        if self._lease is not None and not self.is_child():
+            await self.call(self._lease.release)
+            self._lease = None
 
     def on_committed(self) -> None:
         """Record that the latest attempt committed, and wake a worker if it scheduled tasks. This does not block."""

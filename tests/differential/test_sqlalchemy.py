@@ -19,6 +19,8 @@ import pytest
 import sqlalchemy as sa
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
+from opentelemetry.instrumentation.sqlalchemy import SQLAlchemyInstrumentor
+from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy import orm
 from sqlalchemy.ext import asyncio as sa_asyncio
 from sqlalchemy.util import await_only, greenlet_spawn
@@ -261,6 +263,18 @@ def _sync_engine(engine: Any) -> Any:
     return getattr(engine, "sync_engine", engine)
 
 
+class TracedSide(Side):
+    """Runs programs on engines that OpenTelemetry traces."""
+
+    def observe(self, name: str, extra: str) -> list[Any]:
+        tracing, engines = SQLAlchemyInstrumentor(), list(map(_sync_engine, (self._orders, self._stock)))
+        tracing.instrument(engines=engines, tracer_provider=TracerProvider(shutdown_on_exit=False), skip_dep_check=True)
+        try:
+            return super().observe(name, extra)
+        finally:
+            tracing.uninstrument()
+
+
 class PlainSide(Side):
     """Runs programs in SQLAlchemy's session. The extra is a task, or an ordinary INSERT if ``client`` is None."""
 
@@ -466,6 +480,16 @@ def test_programs_observe_the_same(world: World, driver: str, extra: str) -> Non
 )
 def test_task_on_plain_session_acts_like_an_insert(world: World, driver: str, extra: str) -> None:
     compare(observe_all(world, driver, extra, PlainSide))
+
+
+@pytest.mark.parametrize("has_nodes", [True])
+@pytest.mark.parametrize(
+    "driver",
+    ["psycopg", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("asyncpg", "pymysql", "pysqlite"))],
+)
+def test_traced_programs_observe_the_same(world: World, driver: str) -> None:
+    observed = observe_all(world, driver, "key", TracedSide)
+    compare({name: (expect(name, driver, "key", plain), ours) for name, (plain, ours) in observed.items()})
 
 
 def expect_in_view(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from threading import Barrier
+from contextlib import closing, suppress
+from threading import Barrier, Event
 from typing import Any
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import NullPool, create_engine, event, text
 
-from raftcoord import LocalProtocolError, RequestInProgress
+from raftcoord import Client, LocalProtocolError, RequestInProgress
 from raftcoord.integrations.sqlalchemy import Session, attach
+from raftcoord.steps.key_lease import KeyLease
+from raftcoord.steps.request import KeyOptions
+from raftcoord.steps.store import Store
+from tests.databases.banks import PostgreSqlBank
+from tests.databases.pooler import SESSIONS, Pooler
 from tests.services.orm import Services, services, spend, started
 from tests.steps.conftest import provider
 from tests.steps.provider import Provider, charge, confirm
+from tests.support.until import until
 
 __all__ = ["provider", "services", "started"]
 
@@ -49,28 +56,33 @@ def test_key_and_task_do_not_connect_and_replay_runs_nothing(services: Services,
 @pytest.mark.parametrize("size", [1, 2])
 def test_duplicates_share_a_small_pool(services: Services, sessions: Any, provider: Provider, size: int) -> None:
     def work(session: Session) -> str:
-        all_started.wait(30)
+        runs.append(session)
         charged = session.step(charge, "visa", 5)
         assert engine.pool.checkedout()
         spend(session)
         return charged
 
     def send(_: int) -> Any:
+        all_started.wait(30)
         with sessions(bind=engine) as session:
             return session.run(work, key=key, attempts=1)
 
     engine: Any = attach(create_engine(services.url("stock"), pool_size=size, max_overflow=0), "stock")
     services.callback(engine.dispose)
     event.listen(engine, "checkout", lambda *_: None)
-    key, all_started = uuid4().hex, Barrier(4)
+    key, all_started, runs = uuid4().hex, Barrier(4), list[Session]()
     with ThreadPoolExecutor(4) as pool:
         assert len(set(pool.map(send, range(4)))) == 1
-    assert (len(provider.paid), services.spent()) == (1, {"stock": 1})
+    assert (len(runs), len(provider.paid), services.spent()) == (1, 1, {"stock": 1})
 
 
 @pytest.mark.parametrize("start", ["swallow", "translate", "call", "http", "other database"])
 def test_duplicate_is_reported_before_any_effect(services: Services, sessions: Any, start: str) -> None:
+    """The other request takes no lease, because its engine has no listener."""
+
     def duplicate(session: Session) -> None:
+        others.append(pool.submit(send_other))
+        assert has_key.wait(30)
         with suppress(RequestInProgress), session.begin_nested():
             if start == "call":
                 session.call("absent", {})
@@ -83,17 +95,21 @@ def test_duplicate_is_reported_before_any_effect(services: Services, sessions: A
         if start == "translate":
             raise KeyError
 
-    def send() -> None:
-        with sessions(timeout=1) as session, pytest.raises(RequestInProgress):
-            session.run(duplicate, key=key, attempts=1)
+    def send_other() -> None:
+        with services.sessions("stock", client=sessions.kw["client"])() as session:
+            session.run(other, key=key, attempts=1)
 
-    def first(session: Session) -> None:
+    def other(session: Session) -> None:
         spend(session)
-        pool.submit(send).result()
+        has_key.set()
+        assert is_reported.wait(30)
 
-    key = uuid4().hex
-    with sessions() as session, ThreadPoolExecutor(1) as pool:
-        session.run(first, key=key, attempts=1)
+    key, has_key, is_reported, others = uuid4().hex, Event(), Event(), list[Any]()
+    with ThreadPoolExecutor(1) as pool:
+        with sessions(timeout=2) as session, pytest.raises(RequestInProgress):
+            session.run(duplicate, key=key, attempts=1)
+        is_reported.set()
+        others[0].result()
     assert services.spent() == {"stock": 1}
 
 
@@ -110,3 +126,124 @@ def test_copy_of_engine_does_not_lose_a_task(services: Services, sessions: Any, 
         session.run(work, key=key)
     tasks = services.banks["stock"].sql(f"SELECT 1 FROM raftcoord.rc_tasks WHERE request_key = '{key}'")
     assert (services.spent(), len(tasks)) == (({}, 0) if is_early else ({"stock": 1}, 1))
+
+
+@pytest.mark.parametrize("services", ["postgresql", "mariadb", "sqlite"], indirect=True)
+def test_duplicate_waits_before_and_after_first_statement(
+    services: Services, sessions: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send(work: Any, timeout: float) -> Any:
+        with sessions(timeout=timeout) as session:
+            return session.run(work, key=key, attempts=1)
+
+    def first(session: Session) -> None:
+        for _ in range(2):
+            assert isinstance(pool.submit(send, runs.append, 0.2).exception(), RequestInProgress)
+            session.execute(SPEND)
+
+    monkeypatch.setattr("raftcoord.databases.sqlite.drivers._BUSY_TIMEOUT_S", 0.5)
+    key, runs = uuid4().hex, list[Session]()
+    with pytest.raises(ZeroDivisionError):
+        send(lambda _: 1 / 0, 600)  # a failure releases the lease
+    with ThreadPoolExecutor(1) as pool:
+        send(first, 60)
+    assert (runs, services.spent()) == ([], {"stock": 2})
+
+
+@pytest.mark.parametrize("services", ["sqlite"], indirect=True)
+def test_busy_file_is_not_mistaken_for_a_duplicate(
+    services: Services, sessions: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def probe_and_unlock(*args: Any) -> bool | None:
+        found = probe(*args)
+        writer.rollback()
+        return found
+
+    probe = Store.wait_for_key
+    monkeypatch.setattr("raftcoord.databases.sqlite.drivers._BUSY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("raftcoord.steps.request.DUPLICATE_WAIT_S", 0.01)
+    with sessions() as session, sessions.kw["bind"].connect() as writer:
+        session.run(lambda _: None, key=uuid4().hex)
+        monkeypatch.setattr(Store, "wait_for_key", probe_and_unlock)
+        writer.execute(SPEND)
+        assert session._run(lambda: "done", 1, KeyOptions(uuid4().hex), None) == "done"  # as an HTTP request
+
+
+def count_leases(services: Services) -> int:
+    return len(services.banks["stock"].sql("SELECT 1 FROM raftcoord.rc_attempts WHERE request_key = ''"))
+
+
+def test_lease_ends_at_first_statement(services: Services, sessions: Any) -> None:
+    """A later crash must not delay the retry."""
+
+    def work(session: Session) -> list[int]:
+        before = count_leases(services)
+        spend(session)
+        return [before, count_leases(services)]
+
+    with sessions() as session:
+        assert session.run(work, key=uuid4().hex) == [1, 0]
+
+
+def test_abandoned_lease_expires(services: Services, sessions: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = uuid4().hex
+    with monkeypatch.context() as patch, sessions(timeout=0.5) as session:
+        patch.setattr(KeyLease, "release", lambda _: None)
+        with pytest.raises(ZeroDivisionError):
+            session.run(lambda _: 1 / 0, key=key, attempts=1)
+    with sessions() as session:
+        assert session.run(lambda _: "done", key=key, attempts=1) == "done"
+
+
+def test_cancelled_requests_leave_no_lease(services: Services) -> None:
+    async def click_twice_and_cancel() -> None:
+        async def work(_: object) -> None:
+            is_running.set()
+            await asyncio.Future()
+
+        async def send() -> None:
+            async with sessions() as session:
+                await session.run(work, key=key)
+
+        is_running, key = asyncio.Event(), uuid4().hex
+        async with services.cluster.async_client(home="stock") as client:
+            sessions = services.async_sessions("stock", "asyncpg", client)
+            event.listen(sessions.kw["bind"].sync_engine, "checkout", lambda *_: None)
+            both = asyncio.gather(send(), send(), return_exceptions=True)
+            await is_running.wait()
+            both.cancel()
+            await asyncio.gather(both, return_exceptions=True)
+            until(lambda: not count_leases(services))
+
+    asyncio.run(click_twice_and_cancel())
+
+
+def test_declared_early_connection_needs_no_lease(services: Services, sessions: Any) -> None:
+    (engine := sessions.kw["bind"]).update_execution_options(raftcoord_connect_early=True)
+    with sessions() as session:
+        assert session.run(lambda _: [engine.pool.checkedout(), count_leases(services)], key=uuid4().hex) == [1, 0]
+
+
+@pytest.mark.slow("it starts PgBouncer")
+def test_requests_can_fill_a_pooler(postgresql: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def work(session: Session) -> str:
+        session.connection()
+        all_connected.wait(30)
+        return "done"
+
+    def send(number: int) -> str:
+        with Session(engine, client=client, timeout=60) as session:
+            return session.run(work, key=str(number), attempts=1)
+
+    monkeypatch.setenv("RAFTCOORD_URL", "none")
+    monkeypatch.setattr("raftcoord.limits.RESOURCE_ANSWER_MS", 60_000)  # this timeout would end a deadlock
+    with closing(PostgreSqlBank(postgresql)) as bank, closing(Pooler(postgresql)) as pooler:
+        until(pooler.is_ready)
+        url = pooler.url(bank.url.rpartition("/")[2])
+        engine = attach(create_engine(url.replace("://", "+psycopg://"), poolclass=NullPool), "shop")
+        event.listen(engine, "checkout", lambda *_: None)
+        with Client.from_env(resources={"shop": url}) as client, ThreadPoolExecutor(SESSIONS) as pool:
+            all_connected = Barrier(1)
+            send(-1)  # the first request checks the database's identity on a second connection
+            all_connected = Barrier(SESSIONS)
+            assert list(pool.map(send, range(SESSIONS))) == ["done"] * SESSIONS

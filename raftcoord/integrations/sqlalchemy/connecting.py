@@ -2,7 +2,7 @@
 
 A keyed or joined request connects before its function runs, so that a duplicate waits there. If connecting runs
 listeners, they must see what a keyed function has set. The key is then inserted at the function's first statement, step
-or call.
+or call. Until then, duplicates wait for a lease (steps/key_lease.py).
 
 The function must not notice an early connection. Its first use therefore applies ``execution_options`` and fires
 ``after_begin``. An option such as the isolation level needs a new transaction, so the branch, which contains only the

@@ -136,5 +136,5 @@ def click_twice(url: str) -> int:
 
 
 @pytest.mark.slow("it starts two programs")
-def test_duplicate_waits_before_function_unless_engine_has_listeners(pair: Pair, postgresql: Any) -> None:
+def test_duplicate_waits_before_function(pair: Pair, postgresql: Any) -> None:
     pair.same(click_twice, postgresql, result=1)

@@ -1,0 +1,45 @@
+"""Makes duplicates wait while a keyed function runs whose transaction has not inserted the key yet.
+
+The lease is a committed row in rc_attempts, without a request key. A lock would occupy a second connection, and
+requests behind a small pooler would deadlock. The lease of a crashed process expires with its transaction's timeout.
+It only delays duplicates: the key's unique index still decides which one commits.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from hashlib import sha256
+
+from raftcoord._internal.user_code import start_in_thread
+from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.steps.states import RequestId
+from raftcoord.steps.store import Store
+from raftcoord.types import TxId
+
+
+class KeyLease:
+    """The lease of the attempt ``txid``. The methods block, and may run in different threads."""
+
+    def __init__(self, store: Store, request: RequestId, txid: TxId, timeout: float) -> None:
+        self._store, self._owner, self._due_ms = store, str(txid), store.now_ms() + round(timeout * 1000)
+        self._id = sha256("\n".join(request).encode()).hexdigest()[:32]
+        self._is_pooled = self._is_ended = False
+
+    def try_acquire(self) -> bool:
+        """Return whether the wait for the lease is over. Raises SqlError or ConnectionLost."""
+        self._is_pooled = self._store.is_pooled
+        is_ours = self._store.insert_lease(self._id, self._owner, self._due_ms)
+        if self._is_ended:  # the caller was cancelled, and its release may have come first
+            self._delete()
+        return is_ours or self._is_ended
+
+    def release(self) -> None:
+        self._is_ended = True
+        if self._is_pooled:  # the caller's transaction may occupy the pooler's last connection
+            start_in_thread(self._delete)
+        else:
+            self._delete()
+
+    def _delete(self) -> None:
+        with suppress(SqlError, ConnectionLost):  # the lease then expires
+            self._store.delete_lease(self._id, self._owner)
