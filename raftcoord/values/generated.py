@@ -13,6 +13,7 @@ from __future__ import annotations
 import copy
 import inspect
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import date
@@ -27,6 +28,8 @@ from raftcoord.values.snapshots import EXACT_LEAVES, DoesNotFit, Restorer, Snaps
 
 _log: Final = logging.getLogger("raftcoord.values")
 _STATE_BYTES_MAX: Final = 1 << 16
+_CHECKSUMS_MAX: Final = 32
+"""How many values of one type get a checksum if they equal their twins. A checksum is slow, and only used to warn."""
 _ALWAYS_STORED: Final = (int, float, date, PurePath)
 """Immutable types. Two validations may agree on a value that depends on the day or the host.
 
@@ -40,9 +43,16 @@ def fill_placeholders(kind: type, omitted: list[tuple[Any, list[Any]]], validate
     same = {id(each) for each in twins}
     if all(id(value) in same and not _has_equality(value) for value, _ in omitted):
         return
-    repeated, shared = {hasher.describe(each) for each in twins}, set(hasher.seen)
+    counts, skipped = Counter[type](), set[int]()
+    for position, (value, _) in enumerate(omitted):
+        counts[type(value)] += 1
+        is_optional = counts[type(value)] > _CHECKSUMS_MAX and not isinstance(value, _ALWAYS_STORED)
+        if is_optional and id(value) not in same and _equals_twin(value, twins, position):
+            skipped.add(position)
+    repeated = {hasher.describe(each) for position, each in enumerate(twins) if position not in skipped}
+    shared = set(hasher.seen)
     for position, (value, placeholder) in enumerate(omitted):
-        if id(value) in same and not _has_equality(value):
+        if position in skipped or (id(value) in same and not _has_equality(value)):
             continue
         # An equal value with another state is not generated. It may be a row, whose copy would become outdated.
         digest, is_equal = hasher.describe(value), _equals_twin(value, twins, position)
