@@ -133,3 +133,14 @@ def test_open_tables_are_reported_if_roles_are_hidden(port: int, caplog: pytest.
     grant = "CREATE ROLE guest; ALTER DEFAULT PRIVILEGES FOR ROLE {owner} GRANT ALL ON TABLES TO guest"
     start_participant(create_database(port, f"REVOKE SELECT ON pg_roles FROM PUBLIC; {grant}"))
     assert "raftcoord_participants FROM guest" in caplog.text
+
+
+def run_with_hidden_branches(port: int) -> str:
+    os.environ["RAFTCOORD_URL"] = "none"
+    url = create_database(port, "REVOKE SELECT ON pg_prepared_xacts FROM PUBLIC")
+    with raftcoord.Client.from_env(resources={"db": url}) as client:
+        return client.run(lambda _: "works", key="order", timeout=60)
+
+
+def test_program_without_nodes_needs_no_list_of_branches(pair: Pair, port: int) -> None:
+    pair.changed(run_with_hidden_branches, port, before="raises ConfigError", now="works")
