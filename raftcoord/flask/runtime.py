@@ -38,7 +38,7 @@ from raftcoord.config import parse_url
 from raftcoord.databases.resource_config import ResourceConfig, format_sqlalchemy_url
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable, did_you_mean
 from raftcoord.integrations.sqlalchemy import attach
-from raftcoord.steps import context, orm_sessions
+from raftcoord.steps import context, orm_sessions, sentry_scopes
 from raftcoord.steps.worker import StepWorker
 from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
 
@@ -202,6 +202,7 @@ def _check_settings(config: Mapping[str, Any]) -> None:
 def register(app: Flask, engines: Mapping[str | None, Engine]) -> None:
     """Read the application's settings, and give its jobs an application context."""
     _states[app] = AppState(app, engines)
+    sentry_scopes.save()
     orm_sessions.watch()  # the worker starts later, while requests may be running the listeners
     context.job_context(_JOB_CONTEXT, lambda: getattr(_current_app(), "name", None), _open_job_context)
     if next(iter(context.HOOKS)) != _JOB_CONTEXT:  # it must be first, because the other hooks may write to `g`

@@ -14,7 +14,7 @@ from raftcoord import limits
 from raftcoord._internal.log_once import warn_once
 from raftcoord._internal.user_code import check_signature, get_signature
 from raftcoord.errors import LocalProtocolError, Refused
-from raftcoord.steps import values
+from raftcoord.steps import sentry_scopes, values
 from raftcoord.steps.captures import Captures, DecoratedFunction, build_source, check_schedulable, refresh_identity
 from raftcoord.steps.identity import Source
 from raftcoord.steps.registry import Registry
@@ -60,6 +60,7 @@ class _Registered(DecoratedFunction):
                 f"@{self._KIND} must decorate a function, got {function!r:.60}; to set the name, use "
                 f"@{self._KIND}(name='my_name')"
             )
+        sentry_scopes.save()
         self.__doc__ = function.__doc__
         self.function = function
         """The undecorated function, for unit tests."""

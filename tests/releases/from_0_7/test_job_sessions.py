@@ -171,3 +171,26 @@ def test_job_has_the_programs_setup_and_nothing_of_earlier_jobs(pair: Pair) -> N
 def test_jobs_keep_what_worked_in_0_6(pair: Pair, tmp_path: Any) -> None:
     before = NOW | STALE | {"tags": ["earlier job", "startup"]}
     type(pair)("35106629", tmp_path).changed(run_jobs, before=before, now=NOW)
+
+
+def start_worker_in_request() -> list[str]:
+    import sentry_sdk
+    from sentry_sdk.integrations.threading import ThreadingIntegration
+    from sentry_sdk.integrations.wsgi import SentryWsgiMiddleware
+
+    def serve(*_: Any) -> list[bytes]:
+        sentry_sdk.set_tag("user", "alice")
+        Shop().run(lambda: sentry_sdk.capture_message("hello"))
+        return []
+
+    events: list[Any] = []
+    options: Any = {"default_integrations": False, "integrations": [ThreadingIntegration()]}
+    sentry_sdk.init(dsn="", before_send=lambda event, _: events.append(event), **options)
+    sentry_sdk.set_tag("startup", "yes")
+    raftcoord.task(name="early")(echo)
+    SentryWsgiMiddleware(serve)({"HTTP_HOST": "shop", "wsgi.url_scheme": "http"}, lambda *_: None)
+    return [*events[0].get("tags", ()), *events[0].get("request", ())]
+
+
+def test_job_has_nothing_of_the_request_that_started_the_worker(pair: Pair) -> None:
+    pair.changed(start_worker_in_request, before=[], now=["startup"])
