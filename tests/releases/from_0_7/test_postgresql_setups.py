@@ -144,3 +144,25 @@ def run_with_hidden_branches(port: int) -> str:
 
 def test_program_without_nodes_needs_no_list_of_branches(pair: Pair, port: int) -> None:
     pair.changed(run_with_hidden_branches, port, before="raises ConfigError", now="works")
+
+
+def run_with_listener(port: int) -> int:
+    import sqlalchemy as sa
+
+    from raftcoord.integrations.sqlalchemy import Session, attach
+
+    os.environ["RAFTCOORD_URL"] = "none"
+    url = create_database(port, "SELECT 1")
+    engine = attach(sa.create_engine(url.replace("://", "+psycopg://")), "db")
+    sa.event.listen(engine, "begin", lambda _: None)
+    with (
+        raftcoord.Client.from_env(resources={"db": url}) as client,
+        Session(engine, client=client, timeout=60) as session,
+    ):
+        revoke = sa.text("REVOKE INSERT, DELETE ON raftcoord.rc_attempts FROM CURRENT_USER")
+        session.run(lambda own: own.execute(revoke).close(), key=os.urandom(8).hex())
+        return session.run(lambda _: 1, key=os.urandom(8).hex())
+
+
+def test_key_needs_no_privilege_for_its_lease(pair: Pair, port: int) -> None:
+    pair.same(run_with_listener, port, result=1)
