@@ -10,6 +10,7 @@ from typing import Any, cast
 from sqlalchemy import Select, TextClause, column, orm
 from sqlalchemy.engine import Connection, Engine, Transaction
 from sqlalchemy.exc import MissingGreenlet
+from sqlalchemy.ext.mutable import Mutable
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 from sqlalchemy.util import await_only as await_only
 from sqlalchemy.util import greenlet_spawn as greenlet_spawn
@@ -175,6 +176,10 @@ class SavedObject:
         state, mapper = self.state, self.state.mapper
         expressions = (each.key for each in mapper.column_attrs if ("query_expression", True) in each.strategy_key)
         names = [*names, *(name for name in expressions if name in self.values and state.dict.get(name) is None)]
+        for name, value in self.values.items():
+            if isinstance(value, Mutable) and value == state.dict.get(name):  # the view may still change it in place
+                names.append(name)
+        names += [each.key for each in mapper.composites if any(part.key in self._changes for part in each.props)]
         if self._changes:  # their UPDATE must still compare the version that was read
             names += [name for name in self.values if mapper.columns.get(name, ...) is mapper.version_id_col]
             orm.attributes.flag_dirty(self.instance)
@@ -186,6 +191,55 @@ class SavedObject:
                 state.dict[name] = self.values[name]
             if (adapter := self._adapters.get(name)) is not None:
                 self.values[name]._sa_adapter, adapter.invalidated = adapter, False
+
+
+@contextmanager
+def save_loaded_objects(session: orm.Session) -> Iterator[Iterable[SavedObject]]:
+    """Save each object just before a query of the block can overwrite it. Saving all would slow down loops."""
+    objects: Any = session.identity_map
+    saved: dict[Any, SavedObject | None] = {}
+    original, is_nested = objects.get, "get" in vars(objects)
+
+    def get(key: Any, default: Any = None) -> Any:
+        found = original(key)
+        if key not in saved:
+            saved[key] = None if found is None else SavedObject(orm.attributes.instance_state(found))
+        return default if found is None else found
+
+    objects.get, result = get, list[SavedObject]()
+    try:
+        yield result
+        result.extend(filter(None, saved.values()))
+    finally:
+        objects.get = original
+        if not is_nested:
+            del objects.get
+
+
+def find_contained_collections(state: Any, filtered: frozenset[Any]) -> Iterator[str]:
+    """Yield the names of an object's collections that were loaded with ``contains_eager`` or ``and_``.
+
+    ``filtered`` comes from the observed queries. An earlier query shows in members that it loaded with their owner.
+    """
+    loads: Any = [each for option in state.load_options for each in getattr(option, "context", [option])]
+    loads = [each for each in loads if getattr(each, "strategy", None) and "eager_from_alias" not in each.local_opts]
+    paths = [(getattr(each.path, "path", each.path), each) for each in loads]
+    joins_all = any(isinstance(path[-1], str) and ("lazy", "joined") in load.strategy for path, load in paths)
+    for each in state.mapper.relationships:
+        if not each.uselist or each.key not in state.dict:
+            continue
+        if own := [load for path, load in paths if each in path[-2:]]:
+            if any(load._extra_criteria for load in own):
+                yield each.key
+        else:
+            members = map(orm.attributes.instance_state, list_members(state, each.key))
+            is_joined = any(one.runid == state.runid and each in one.load_path.path[-2:] for one in members)
+            if each in filtered or (is_joined and not joins_all and each.lazy not in ("joined", False)):
+                yield each.key
+
+
+def list_members(state: Any, name: str) -> list[Any]:
+    return [each for each in getattr(state.dict[name], "_sa_adapter", ()) if each is not None]
 
 
 # -- statements
@@ -372,7 +426,7 @@ def check_names() -> None:
     require_names("SQLAlchemy", Select(), "_for_update_arg _propagate_attrs _independent_ctes _compile_options")
     require_names("SQLAlchemy", orm.Query([])._compile_options, "_for_refresh_state")
     require_names("SQLAlchemy", orm.Query.load_options, "_autoflush _populate_existing")
-    require_names("SQLAlchemy", orm.InstanceState, "runid _pending_mutations")
+    require_names("SQLAlchemy", orm.InstanceState, "runid _pending_mutations load_options load_path")
     if "plugin_subject" not in Select(orm.Bundle("probe", column("id")))._propagate_attrs:
         raise make_unsupported_error("SQLAlchemy", "the statement attribute 'plugin_subject'")
 

@@ -20,7 +20,14 @@ class LockedRows:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._earlier = {(state, name) for state in session.identity_map.all_states() for name in state.dict}
+        states, self._filtered = session.identity_map.all_states(), session._filtered_collections
+        self._earlier = {(state, name): value for state in states for name, value in state.dict.items()}
+        self.contained = {
+            (state, name): internals.list_members(state, name)
+            for state in states
+            for name in internals.find_contained_collections(state, self._filtered)
+        }
+        """The members of the collections that the login has filtered."""
         self._always_flushes = not session.autoflush  # released programs may rely on this flush
 
     def execute(self, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
@@ -30,15 +37,26 @@ class LockedRows:
             session.flush()
         if internals.get_load_option(statement, given, "populate_existing"):
             return run(statement)
-        saved = [internals.SavedObject(each) for each in session.identity_map.all_states()]
         reloading = statement.execution_options(populate_existing=True)
-        result = run(reloading, execution_options={**given, "prebuffer_rows": True})
-        stale = [(each.instance, self._restore(each)) for each in saved if each.is_reloaded]
+        with internals.save_loaded_objects(session) as saved:
+            result = run(reloading, execution_options={**given, "prebuffer_rows": True})
+        stale = [(each, self._restore(each)) for each in saved if each.is_reloaded]
         with session.no_autoflush:
-            for instance, names in stale:
+            for each, names in stale:
                 if names:  # asynchronous code cannot load them on access
-                    session.refresh(instance, names)
+                    session.refresh(each.instance, names)
+                for name, value in each.state.dict.items():
+                    if (each.state, name) in self._earlier and value is not each.values.get(name):
+                        self._earlier[each.state, name] = value
         return result
+
+    def _must_keep(self, saved: internals.SavedObject, relationship: Any) -> bool:
+        """Return whether the view has loaded the relationship, or a query has filtered it."""
+        key = saved.state, relationship.key
+        if key not in self._earlier or key in self.contained or relationship in self._filtered:
+            return True
+        is_replaced = saved.values[relationship.key] is not self._earlier[key]
+        return is_replaced and relationship in self._session._filtered_collections
 
     def _restore(self, saved: internals.SavedObject) -> list[str]:
         """Put back what the view must keep, and return the names of the attributes that must be read again."""
@@ -47,7 +65,7 @@ class LockedRows:
         kept = [
             each.key
             for each in loaded
-            if ((state, each.key) not in self._earlier or each in self._session._filtered_collections)
+            if self._must_keep(saved, each)
             and all(  # a changed foreign key refers to another object
                 before[name] == now[name]
                 for name, column in state.mapper.columns.items()

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import SessionTransaction
+from sqlalchemy.orm.attributes import set_committed_value
 
 from raftcoord._frameworks.common import run_with_retries
 from raftcoord._internal.log_once import warn_once
@@ -53,6 +54,7 @@ class SharedSession:
             self._earlier is not None and internals.has_flushed_changes(self._earlier)
         )
         self._loaded: list[Any] = []
+        self._locked_rows = LockedRows(session)
         self._is_committed = False
         self.has_deferred_commit = False
         self.attempt_cleanup = ExitStack()
@@ -66,7 +68,7 @@ class SharedSession:
         internals.set_block(self.session, None)
         self.session._atomic.instead_of_commit = self.defer_commit
         self.session._atomic.reloads_locked_rows = bool(self.session.identity_map)
-        self.session._locked_rows = LockedRows(self.session)
+        self.session._locked_rows = self._locked_rows
         self.session.expire_on_commit = False  # background tasks read the objects, perhaps after the session's end
         return self
 
@@ -195,6 +197,9 @@ class SharedSession:
                 for each, names in loaded if is_repeat else ():
                     if names and each in session:  # asynchronous code cannot load expired attributes
                         session.refresh(each, names)
+                for (state, name), members in self._locked_rows.contained.items() if is_repeat else ():
+                    if (owner := state.obj()) is not None:  # only the dependency's query has the filter
+                        set_committed_value(owner, name, members)
                 yield last
 
         try:

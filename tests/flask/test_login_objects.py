@@ -1,0 +1,155 @@
+"""Locks and retries keep the objects that a hook or the view has loaded correct."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import sqlalchemy as sa
+from flask import Flask, g
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import orm
+from sqlalchemy.ext.mutable import MutableDict
+
+from raftcoord.flask import Raftcoord
+from raftcoord.integrations.sqlalchemy import internals
+
+pytestmark = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+@dataclass
+class Money:
+    cents: int
+
+
+class Item(Base):
+    __tablename__ = "items"
+    cents = orm.mapped_column(sa.Integer, primary_key=True)
+    cart_id = orm.mapped_column(sa.ForeignKey("carts.id"))
+
+
+class Cart(Base):
+    __tablename__ = "carts"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+    notes = orm.mapped_column(MutableDict.as_mutable(sa.JSON()), default={})
+    credit = orm.composite(Money, sa.Column("cents", sa.Integer, default=0))
+    items = orm.relationship(Item)
+
+
+CART = sa.select(Cart).filter_by(id=1)
+FILTERED = CART.join(Cart.items).where(Item.cents == 950).options(orm.contains_eager(Cart.items))
+LOADS = [
+    pytest.param(FILTERED, 950, id="contains_eager"),
+    pytest.param(CART.options(orm.selectinload(Cart.items.and_(Item.cents >= 950))), 50950, id="and_"),
+    *(
+        pytest.param(CART.options(load(Cart.items)), 50951, id=load.__name__)
+        for load in (orm.lazyload, orm.joinedload, orm.selectinload)
+    ),
+]
+_CASES: Any = list(LOADS)
+LOADS += [  # as before adopt
+    pytest.param(query.execution_options(unobserved=True), total, id=f"unobserved {name}")
+    for (query, total), _, name in _CASES
+]
+ADD_ITEM = sa.insert(Item).values(cents=1, cart_id=1)
+Post = Callable[[Any, Callable[[Any], Any]], Any]
+
+
+@pytest.fixture
+def post(shop: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Post]:
+    """Return a function that runs a view after a hook has loaded ``g.cart`` and its items."""
+    monkeypatch.setattr("raftcoord.steps.context.HOOKS", {})
+    monkeypatch.delenv("RAFTCOORD_RESOURCES")
+    app = Flask(__name__)
+    app.config.update(SQLALCHEMY_DATABASE_URI=shop.engine_url, RAFTCOORD_URL="none")
+    app.config.update(RAFTCOORD_WORKER=False, TESTING=True)
+    raft = Raftcoord(db := SQLAlchemy(app), app)
+
+    def send(query: Any, view: Callable[[Any], Any]) -> Any:
+        @app.before_request
+        def log_in() -> None:
+            with orm.Session(db.engine) as plain:
+                session: Any = plain if query.get_execution_options().get("unobserved") else db.session
+                g.cart = session.scalars(query).unique().one()
+                assert g.cart.items
+            db.session.add(g.cart)
+            with db.engine.begin() as other:
+                other.execute(ADD_ITEM)
+
+        app.post("/")(raft.atomic(attempts=2, timeout=60)(lambda: [view(db.session)]))
+        return app.test_client().post("/").get_json()[0]
+
+    with app.app_context():
+        Base.metadata.create_all(engine := db.engine)
+        db.session.add_all([Cart(id=1, items=[Item(cents=950), Item(cents=50000)]), Cart(id=2)])
+        db.session.commit()
+        client = raft.client
+    with client:
+        yield send
+    engine.dispose()
+
+
+def lock_and_sum(session: Any) -> int:
+    session.scalars(CART.options(orm.defer(Cart.notes)).with_for_update()).one()
+    return sum(each.cents for each in g.cart.items)
+
+
+@pytest.mark.parametrize(("query", "total"), LOADS)
+def test_lock_refreshes_only_unfiltered_collections(post: Post, query: Any, total: int) -> None:
+    assert post(query, lock_and_sum) == total
+
+
+@pytest.mark.parametrize(("query", "total"), LOADS)
+def test_retry_refreshes_only_unfiltered_collections(post: Post, query: Any, total: int) -> None:
+    def view(session: Any) -> int:
+        if "has_run" not in g:
+            g.has_run = True
+            g.cart.items.append(Item(cents=7))
+            session.flush()
+            session.execute(sa.text("DO $$ BEGIN RAISE serialization_failure; END $$"))
+        return sum(each.cents for each in g.cart.items)
+
+    assert post(query, view) == total
+
+
+def test_filter_of_another_query_does_not_prevent_a_refresh(post: Post) -> None:
+    def view(session: Any) -> list[int]:
+        session.scalars(FILTERED.where(Cart.id == 2)).unique().all()
+        first = lock_and_sum(session)
+        session.execute(ADD_ITEM.values(cents=2))
+        return [first, lock_and_sum(session)]
+
+    assert post(CART, view) == [50951, 50953]
+
+
+def test_mutable_value_stays_attached_after_a_lock(post: Post) -> None:
+    def view(session: Any) -> Any:
+        notes = (cart := session.get(Cart, 2)).notes
+        session.get(Cart, cart.id, with_for_update=True)
+        notes["gift"] = True
+        return session.scalar(sa.select(Cart.notes).filter_by(id=2))
+
+    assert post(CART, view) == {"gift": True}
+
+
+def test_lock_keeps_an_unflushed_composite(post: Post) -> None:
+    def view(session: Any) -> Any:
+        with session.no_autoflush:
+            g.cart.credit = Money(5)
+            lock_and_sum(session)
+            return g.cart.credit.cents
+
+    assert post(CART, view) == 5
+
+
+def test_lock_copies_only_the_objects_that_it_loads(post: Post) -> None:
+    with patch.object(internals, "SavedObject", wraps=internals.SavedObject) as saved:
+        post(CART, lock_and_sum)
+    assert saved.call_count == 1
