@@ -9,12 +9,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 from hashlib import sha256
+from time import sleep
+from typing import Final
 
 from raftcoord._internal.user_code import start_in_thread
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.steps.states import RequestId
 from raftcoord.steps.store import Store
 from raftcoord.types import TxId
+
+_RETRY_S: Final = 0.5
 
 
 class KeyLease:
@@ -23,15 +27,15 @@ class KeyLease:
     def __init__(self, store: Store, request: RequestId, txid: TxId, timeout: float) -> None:
         self._store, self._owner, self._due_ms = store, str(txid), store.now_ms() + round(timeout * 1000)
         self._id = sha256("\n".join(request).encode()).hexdigest()[:32]
-        self._is_pooled = self._is_ended = False
+        self._is_pooled = self._is_ours = self._is_ended = False
 
     def try_acquire(self) -> bool:
         """Return whether the wait for the lease is over. Raises SqlError or ConnectionLost."""
         self._is_pooled = self._store.is_pooled
-        is_ours = self._store.insert_lease(self._id, self._owner, self._due_ms)
+        self._is_ours = self._store.insert_lease(self._id, self._owner, self._due_ms)
         if self._is_ended:  # the caller was cancelled, and its release may have come first
             self._delete()
-        return is_ours or self._is_ended
+        return self._is_ours or self._is_ended
 
     def release(self) -> None:
         self._is_ended = True
@@ -41,5 +45,15 @@ class KeyLease:
             self._delete()
 
     def _delete(self) -> None:
-        with suppress(SqlError, ConnectionLost):  # the lease then expires
+        if not self._try_delete() and self._is_ours:
+            start_in_thread(self._delete_after_outage)
+
+    def _delete_after_outage(self) -> None:
+        while self._store.now_ms() < self._due_ms and not self._try_delete():
+            sleep(_RETRY_S)
+
+    def _try_delete(self) -> bool:
+        with suppress(SqlError, ConnectionLost):
             self._store.delete_lease(self._id, self._owner)
+            return True
+        return False

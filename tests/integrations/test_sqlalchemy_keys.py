@@ -13,6 +13,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, event, text
 
 from raftcoord import Client, LocalProtocolError, RequestInProgress
+from raftcoord.databases.programs import ConnectionLost
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.steps.key_lease import KeyLease
 from raftcoord.steps.request import KeyOptions
@@ -193,6 +194,17 @@ def test_abandoned_lease_expires(services: Services, sessions: Any, monkeypatch:
             session.run(lambda _: 1 / 0, key=key, attempts=1)
     with sessions() as session:
         assert session.run(lambda _: "done", key=key, attempts=1) == "done"
+
+
+def test_lease_is_deleted_after_an_outage(services: Services, sessions: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_once(*_: object) -> None:
+        monkeypatch.undo()
+        raise ConnectionLost("the server is restarting")
+
+    monkeypatch.setattr(Store, "delete_lease", fail_once)
+    with sessions(timeout=600) as session:
+        session.run(lambda _: None, key=uuid4().hex)
+    until(lambda: not count_leases(services))
 
 
 def test_cancelled_requests_leave_no_lease(services: Services) -> None:
