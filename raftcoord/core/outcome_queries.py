@@ -297,7 +297,7 @@ def complete_many(applied: AppliedState, reports: tuple[tuple[TxId, tuple[str, .
         try:
             yield Propose(Complete(new))
         except NotKnown:
-            why = "it is decided, but no majority has confirmed its completion in time; complete it again, that is safe"
+            why = "it is decided, but no majority has confirmed its completion in time; it is safe to complete it again"
             raise InDoubt(new[0][0], why) from None
 
 

@@ -108,6 +108,6 @@ def raise_version(applied: AppliedState, others: Mapping[NodeName, NodeRelease |
             yield Propose(RaiseVersion(NEWEST))
         except NotKnown:
             raise Unavailable(
-                "no majority has confirmed the new version in time; run `raftcoord upgrade` again, that is safe"
+                "no majority has confirmed the new version in time; it is safe to run `raftcoord upgrade` again"
             ) from None
     return {"was": was, "version": applied.ledger.version}

@@ -39,9 +39,9 @@ from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, NotYet, Over
 from raftcoord.limits import ClockBounds
 from raftcoord.types import BranchesByTxid, NodeName, TxId, Verdict
 
-_RECORD_UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; repeat the request, that is safe"
+_RECORD_UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; it is safe to repeat the request"
 _CLOSE_UNCONFIRMED_MESSAGE: Final = (
-    "no majority has confirmed in time that the branches are closed; repeat it, that is safe"
+    "no majority has confirmed in time that the branches are closed; it is safe to repeat the request"
 )
 _NOT_ACKNOWLEDGED: Final = "nothing was acknowledged: this node could not confirm the damage in time; retry"
 

@@ -122,7 +122,7 @@ class TlsSocket:
 
     def _check_not_broken(self) -> None:
         if self._is_broken:
-            raise ConnectionAbortedError("it was interrupted here")
+            raise ConnectionAbortedError("an earlier TLS operation on this connection was interrupted")
 
     def _flush_records(self) -> None:
         while self._sealed:

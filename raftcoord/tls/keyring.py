@@ -523,8 +523,8 @@ def find_default_credentials(directory: Path) -> Path:
             return mine[0]
         if paths:
             raise ConfigError(
-                f"there are several in {directory}: {', '.join(path.name for path in paths)}; choose one with "
-                f"{CREDENTIALS_ENV_VAR}=FILE"
+                f"there are several credential files in {directory}: {', '.join(path.name for path in paths)}; "
+                f"choose one with {CREDENTIALS_ENV_VAR}=FILE"
             )
     raise ConfigError(
         f"this cluster requires a certificate or a token, and {directory} has none for a program; issue one: "

@@ -175,5 +175,5 @@ def test_upgrade_requires_support_from_all_members() -> None:
     ):
         with pytest.raises(NotYet, match=why):
             asked(others, 3)
-    with pytest.raises(Unavailable, match="again, that is safe"):
+    with pytest.raises(Unavailable, match="safe to run `raftcoord upgrade` again"):
         asked({}, 3, NotKnown())

@@ -83,7 +83,7 @@ async def test_unconfirmed_report_is_safe_to_retry() -> None:
         served.consensus.release()
         await async_until(lambda: served.proposed(Heuristic))
         served.consensus.lose()
-        with pytest.raises(RpcError, match="repeat the request, that is safe"):
+        with pytest.raises(RpcError, match="it is safe to repeat the request"):
             await asked
 
 

@@ -335,7 +335,7 @@ async def test_in_doubt_complete_is_safe_to_retry() -> None:
         served.consensus.held = True
         error = await client.refused("complete", txid, None)
         assert error.code == "in_doubt"
-        assert "complete it again, that is safe" in error.message
+        assert "it is safe to complete it again" in error.message
 
 
 async def test_complete_request_without_leader_returns_unavailable() -> None:

@@ -123,9 +123,7 @@ def test_branch_older_than_marker_table_is_unknown(bank: Bank) -> None:
 
 
 def test_restored_transactions_are_not_contradictions(bank: Bank) -> None:
-    """The cluster had deleted them before the recovery, and their markers too. An operator who repeats such a change
-    makes it twice.
-    """
+    """A backup can bring back decisions whose markers were deleted. An operator must not repeat their changes."""
     name, now_ms = new_name(), int(time.time() * 1000)
     older, complete, still_open = (TxId.new(now_ms - limits.RETENTION_MS_DEFAULT - ms) for ms in (9_000, 6_000, 3_000))
     with running(LostRange(1, 0, now_ms)) as nodes:
