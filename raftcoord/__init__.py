@@ -14,8 +14,8 @@ with raftcoord.Client.local("raftcoord-data", databases) as client:
 `AsyncClient` has the same methods for asyncio.
 
 `Client.run` calls your function in a transaction, and retries it after a temporary failure. With a `key`, it commits a
-request once, however often the request is repeated. Raise `Refused` to reject the request. In Django and FastAPI, the
-decorator `atomic` runs the transaction instead.
+request once, however often the request is repeated. Raise `Refused` to reject the request. In Django, Flask and
+FastAPI, the decorator `atomic` runs the transaction instead.
 
 `tx.http` calls one of your own HTTP services, which then commits together with the transaction, or refuses with
 `Declined`. `step` declares a call to an external service that is undone if the transaction does not commit, and `task`

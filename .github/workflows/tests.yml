@@ -22,10 +22,10 @@ jobs:
       matrix:
         python: ["3.11", "3.15"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the upgrade tests run the released commits
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         id: python
         with:
           python-version: ${{ matrix.python }}
@@ -42,7 +42,7 @@ jobs:
       matrix:
         part: [simulator, bugs, drills, kills, steps, services, brokers, databases, fuzzing, tests, previous, lowest, newest]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0
       - run: sudo --preserve-env env "PATH=$PATH" scripts/nightly ${{ matrix.part }}
