@@ -27,9 +27,9 @@ _LANGUAGES = {".mjs": "js", ".yml": "yaml", ".service": "ini"}
 def on_config(config: MkDocsConfig) -> None:
     def entry(title: str, page: str) -> dict[str, Any]:
         children = [_site_path(each) for each in sorted((DOCS / page).with_suffix("").glob("*.md"))]
-        return {title: [{"Overview": page}, *children] if children else page}
+        return {title: [{"Overview": page}, *children] if children else _site_path((DOCS / page).resolve())}
 
-    config.nav = [{"Home": "index.md"}]
+    config.nav = []
     for section in INDEX.read_text(encoding="utf-8").split("\n## ")[1:]:
         title, _, links = section.partition("\n")
         config.nav.append({title: [entry(*each) for each in re.findall(r"^- \[(.*?)\]\((.*?)\)", links, re.MULTILINE)]})

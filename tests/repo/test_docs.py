@@ -29,7 +29,7 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord_cli.main import main
 from tests.support.command_page import command_page
-from tests.support.pages import API_PAGES, GENERATED, INDEX, PAGES, README, check_generated
+from tests.support.pages import API_PAGES, GENERATED, INDEX, PAGES, check_generated
 from tests.support.paths import ROOT
 from tests.support.sources import tree_of
 from tests.support.until import until
@@ -135,7 +135,7 @@ def test_links_are_not_broken(path: Path) -> None:
 
 def test_index_lists_every_page_once() -> None:
     listed = [INDEX.parent / link for link in re.findall(r"^- \[.*?\]\((.*?)\)", INDEX.read_text(), re.MULTILINE)]
-    assert sorted(listed) == sorted({*PAGES, *GENERATED} - {README, INDEX, *API_PAGES})
+    assert sorted(map(Path.resolve, listed)) == sorted({*PAGES, *GENERATED} - {INDEX, *API_PAGES})
 
 
 def typed(text: str) -> Iterator[list[str]]:
