@@ -266,7 +266,8 @@ def _locks_table(rows: Iterable[LockRow]) -> PrintedTable:
     for row in rows:
         remark = row.lost or ("shared" if row.shared else "")
         program = f"{row.program}: transaction {row.txid}" if row.txid else row.program
-        table.add(", ".join(row.names), program, row.token or "waits", format_time(row.at_ms), remark)
+        token = row.token or ("lost" if row.lost else "waits")
+        table.add(", ".join(row.names), program, token, format_time(row.at_ms), remark)
     return table
 
 

@@ -72,6 +72,15 @@ def test_breaking_lock_kills_command(shell: Shell) -> None:
     assert "no locks" in shell.run("lock", "ls").stdout
 
 
+def test_lock_ls_shows_broken_holder_as_lost(cluster: OneNodeCluster, shell: Shell) -> None:
+    with cluster.client() as client:
+        lock = client.lock("stuck", ttl=600).acquire()
+        client.break_lock("stuck", "ann", "it hangs")
+        assert {"lost", "waits"}.intersection(shell.run("lock", "ls").stdout.split()) == {"lost"}
+        with pytest.raises(LockLost):
+            lock.release()
+
+
 def test_lock_ls_reports_truncation(cluster: OneNodeCluster, shell: Shell) -> None:
     with cluster.client() as client, client.lock("one"), client.lock("two"):
         assert "more locks exist" in shell.run("lock", "ls", "--limit", "1").stdout
