@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import signal
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -378,18 +377,11 @@ def _report_plan(cluster: LocalCluster, names: list[str], output: Output) -> Non
         )
 
 
-def _is_listening(host: str, port: int) -> bool:
-    try:
-        socket.create_connection((host, port), timeout=1).close()
-    except OSError:
-        return False
-    return True
-
-
 def _report_startup(config: Config, cluster: LocalCluster, started: list[str], output: Output) -> None:
     import asyncio
 
     from raftcoord.api.leader import Leader, find_non_voting_nodes
+    from raftcoord.processes.ports import is_listening
     from raftcoord.storage.known_members import local_nodes
     from raftcoord_cli.view import ClusterView, stopped_nodes, wait_for_leader
 
@@ -419,7 +411,7 @@ def _report_startup(config: Config, cluster: LocalCluster, started: list[str], o
     scheme = "https" if config.tls else "http"
     current = (node for node in config.nodes if "tls" not in cluster.changed_settings(node.name))
     addresses = (node.http for node in current if node.http and node.name not in missing)
-    page = next((f"{scheme}://{each}/" for each in addresses if _is_listening(each.host, each.port)), None)
+    page = next((f"{scheme}://{each}/" for each in addresses if is_listening(each.host, each.port)), None)
     if page:
         value["dashboard"] = page
     output.print_result(

@@ -20,6 +20,15 @@ _recent: Final[deque[int]] = deque(maxlen=1_000)
 """The ports that were returned last. Their servers may not have started yet."""
 
 
+def is_listening(host: str, port: int) -> bool:
+    """Return whether the port accepts a connection within a second."""
+    try:
+        socket.create_connection((host, port), timeout=1).close()
+    except OSError:
+        return False
+    return True
+
+
 def find_free_ports(count: int) -> list[int]:
     """Return ``count`` unused ports. Each stays bound until all are found, so that they are distinct."""
     rng = random.SystemRandom()

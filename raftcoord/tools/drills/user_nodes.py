@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import socket
 import subprocess
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -21,6 +20,7 @@ from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
 from raftcoord.limits import ROWS_MAX
 from raftcoord.processes.local_process import wait_until
+from raftcoord.processes.ports import is_listening
 from raftcoord.tools.drills.faults.record import DrillFault, HookFailed
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.types import TxId
@@ -254,11 +254,7 @@ class UserNodes:
 
     def _is_listening(self, name: str) -> bool:
         address = self.config.node(name).client
-        try:
-            socket.create_connection((address.host, address.port), timeout=1.0).close()
-        except OSError:
-            return False
-        return True
+        return is_listening(address.host, address.port)
 
 
 def _forget_participants(config: Config, names: set[str]) -> list[str]:
