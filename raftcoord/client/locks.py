@@ -230,7 +230,7 @@ class AsyncLock:
                 raise
             lease.check_open()
             if answer.state == TicketState.HELD and self._lapses:  # the grant may have expired with the lease
-                if not all(link.confirms_grants for link in locking.nodes.links):
+                if not all(link.handles_isolation for link in locking.nodes.links):
                     return answer._replace(state=TicketState.GONE)
                 if self._lapses != lapses:
                     continue

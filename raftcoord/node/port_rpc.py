@@ -15,7 +15,7 @@ from raftcoord._internal.abort_reasons import infer_cause, retryable_reason
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADER_HINT_KEY
-from raftcoord.api.locks import CONFIRMS_GRANTS_KEY
+from raftcoord.api.locks import HANDLES_ISOLATION_KEY
 from raftcoord.api.operations import ALIVE, DECIDE, HAND_OVER, TICKET_KEY, Operation
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY, SERVED_DATABASES_KEY
 from raftcoord.core.participant import STOPPING
@@ -292,7 +292,7 @@ class ClientPort:
             "horizon_ms": ledger.horizon_ms,
             "lost_until_ms": ledger.lost_until_ms,
             "newest_version": NEWEST,
-            CONFIRMS_GRANTS_KEY: True,
+            HANDLES_ISOLATION_KEY: True,
             **(
                 {STOPPING: True}
                 if role == "participant"

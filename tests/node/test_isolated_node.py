@@ -125,6 +125,20 @@ async def test_submit_with_locks_runs_once(stage: str) -> None:
         assert world.bank.heard.count(("prepare", txid)) == 1
 
 
+async def test_moved_submit_waits_for_its_duplicate() -> None:
+    async with connected(prepare=SILENCE) as world:
+        world.first.consensus.held, txid = True, TxId.new()
+        running = world.start(world.client.submit, {"bank": 1}, txid=txid, locks=["job"], timeout=LONG_S)
+        await async_until(lambda: world.first.proposed(Acquire))
+        caller = await Caller.of(world.second)
+        caller.begin("submit", txid, {"bank": 1}, 60_000, "decided", compute_digest({"bank": 1}), ["job"]).cancel()
+        await async_until(lambda: world.bank.silent)
+        world.isolate()
+        await asyncio.wait([running], timeout=3)
+        world.bank.speak(YES)
+        assert (await running).committed
+
+
 async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() -> None:
     async with connected(prepare=SILENCE) as world:
         await Bank("card", prepare=[int(VoteKind.NO), "declined"]).join(world.first, world.second)
@@ -146,7 +160,7 @@ async def test_submit_that_cannot_move_commits_after_the_partition(obstacle: str
         running = world.start(world.client.submit, {name: 1}, locks=["job"], timeout=LONG_S)
         await async_until(lambda: len(world.locks) == 2)
         world.second.node.transactions._running_max = 0 if obstacle == "overload" else 100
-        world.client._requests.nodes.in_use.confirms_grants = obstacle != "old node"
+        world.client._requests.nodes.in_use.handles_isolation = obstacle != "old node"
         world.isolate()
         world.log.append(Release(OTHER.lease, (1,)))
         assert not (await asyncio.wait([running], timeout=10))[0]
@@ -256,7 +270,7 @@ async def test_client_rejects_a_grant_that_outlasted_its_lease(is_old_node: bool
             for command in Expire(((lease.id, lease.renewed),)), OTHER, request:
                 world.log.append(command)
             skipped.append(1)
-            locking.nodes.in_use.confirms_grants = not is_old_node
+            locking.nodes.in_use.handles_isolation = not is_old_node
             lock.renewed(locking.now())
             return granted
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from raftcoord import limits
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import leader
-from raftcoord.api.locks import CONFIRMS_GRANTS_KEY
+from raftcoord.api.locks import HANDLES_ISOLATION_KEY
 from raftcoord.api.operations import NODE
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY, ROSTER, SERVED_DATABASES_KEY
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
@@ -92,8 +92,8 @@ class Link(ABC):
         self.served: list[str] | None = None
         """The databases that had a resolver at the handshake, or None if the node is too old to list them."""
         self.connected_at = 0.0
-        self.confirms_grants = True
-        """False if the last handshake came from a node that may report an expired grant."""
+        self.handles_isolation = True
+        """False if the last handshake came from a node that may report an expired grant, and lacks ``hand_over``."""
         self._clock: tuple[float, int, int] | None = None  # local time (s), node clock (ms), horizon (ms)
         self._is_unfounded = False  # whether ``why`` comes from a node that has no cluster yet
         self._cluster = settings.cluster
@@ -169,7 +169,7 @@ class Link(ABC):
         newest = hello.get("newest_version")
         self.version = newest if type(newest) is int else OLDEST
         self.served = served if isinstance(served := hello.get(SERVED_DATABASES_KEY), list) else None
-        self.confirms_grants = CONFIRMS_GRANTS_KEY in hello
+        self.handles_isolation = HANDLES_ISOLATION_KEY in hello
         self._update_recovery_cutoff(hello)
         if hello["cluster"]:
             self._settings.learned.update(hello.get(ROSTER), self.endpoint.host)

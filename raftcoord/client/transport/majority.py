@@ -45,7 +45,7 @@ def must_leave(nodes: Nodes, link: Link, began: float, until: float) -> bool:
 
 def must_hand_over(nodes: Nodes, link: Link, began: float, until: float) -> bool:
     """Like ``must_leave``, for a submit. It stays if a node is too old for ``hand_over``, because it would abort."""
-    return must_leave(nodes, link, began, until) and all(each.confirms_grants for each in nodes.links)
+    return must_leave(nodes, link, began, until) and all(each.handles_isolation for each in nodes.links)
 
 
 async def _search(nodes: Nodes, link: Link, until: float) -> None:

@@ -46,6 +46,7 @@ _PAUSE_COMMITS_TIMEOUT_S: Final = 0.1
 """The timeout for ``pause_commits`` (s). The pause itself lasts about as long."""
 _POLL_S: Final = 0.1
 """How often a submit that has left an isolated node checks its progress (s)."""
+_ACK_POLL_S: Final = 0.05
 _EXPIRED_MESSAGE: Final = "the transaction is older than the retention period"
 
 
@@ -83,17 +84,15 @@ class RequestExecutor:
         deadline = self._nodes.runtime.time() + seconds
         with tracing.request_span(operation.name, checked):
             try:
-                try:
-                    status = await self._send_request(operation, request, deadline)
-                except TxidUsed:
-                    status = await self._await_earlier_submit(operation, request, deadline + grace)
+                status = await self._send_submit(operation, request, deadline, grace)
             except RequestInDoubt as lost:
                 if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED_MESSAGE) from None
                 if lost.failure is codes.ISOLATED:
                     outcome = await self._resume_submit(request, lost, deadline, grace)
                     if wait == fields.COMPLETED:
-                        await self._await_completion(outcome.txid, deadline)
+                        branches = set(request.steps if operation is operations.SAGA else request.payloads)
+                        await self.wait_for_acks(checked, branches, deadline - self._nodes.runtime.time())
                     return outcome
                 return await self._resolve_lost_submit(checked, request.digest, lost, deadline + grace)
             if status.state is State.FORGOTTEN:  # sent by older nodes; the transaction may have committed
@@ -114,22 +113,14 @@ class RequestExecutor:
                 if not ticket:
                     found = await self.ask_node(lost.link, deadline, operations.HAND_OVER, txid, request.digest)
                 heard_at = runtime.time()
-                match found:
-                    case {"proposal": [verdict, branches, reason, *why]}:
-                        params = [bytes(txid), verdict, branches, reason, request.timeout_ms, *why]
-                        decide = operations.DECIDE.decode(params)._replace(digest=request.digest)
-                        status = await self._send_request(operations.DECIDE, decide, deadline, grace)
-                        if request.digest:  # the outcome may belong to other payloads
-                            resolve = operations.ResolveRequest(txid, request.timeout_ms, request.digest)
-                            status = await self._send_request(operations.RESOLVE, resolve, deadline + grace)
-                    case {"ticket": int(ticket)}:
-                        status = await self._send_request(operations.SUBMIT, request._replace(ticket=ticket), deadline)
-                    case {"running": True}:
-                        await runtime.sleep(_POLL_S)
-                        continue
-                    case _:
-                        break
-                return _to_outcome(txid, status)
+                if proposal := found.get("proposal"):
+                    return _to_outcome(txid, await self._carry_proposal(request, proposal, deadline, grace))
+                if ticket := found.get("ticket", 0):
+                    moved = request._replace(ticket=ticket)
+                    return _to_outcome(txid, await self._send_submit(operations.SUBMIT, moved, deadline, grace))
+                if not found.get("running"):
+                    break
+                await runtime.sleep(_POLL_S)
             except RequestInDoubt as again:
                 lost, heard_at, ticket = again, runtime.time(), 0
             except (TxidUsed, ForgottenTxid):
@@ -142,17 +133,38 @@ class RequestExecutor:
                 await runtime.sleep(_POLL_S)
         return await self._resolve_lost_submit(txid, request.digest, lost, deadline + grace)
 
-    async def _await_completion(self, txid: TxId, deadline: float) -> None:
-        """Wait until every branch has applied the outcome, at most until ``deadline``."""
-        runtime = self._nodes.runtime
-        with suppress(RaftcoordError):
-            while (left := deadline - runtime.time()) > 0:
-                row = await self.ask(operations.SHOW, (txid,), left)
-                if row is not None and row["state"] is not State.UNDECIDED and not row["outstanding"]:
-                    return
-                if self._nodes.in_use.is_leaderless:  # its rows do not change
-                    self._nodes.next_round_robin(runtime.time())
-                await runtime.sleep(_POLL_S)
+    async def _carry_proposal(self, request: Any, proposal: list[Any], deadline: float, grace: float) -> TxnStatus:
+        """Send an isolated node's proposal for the submit ``request`` to the majority."""
+        verdict, branches, reason, *why = proposal
+        decide = operations.DECIDE.decode([bytes(request.txid), verdict, branches, reason, request.timeout_ms, *why])
+        status = await self._send_request(operations.DECIDE, decide._replace(digest=request.digest), deadline, grace)
+        if request.digest:  # the outcome may belong to other payloads
+            resolve = operations.ResolveRequest(request.txid, request.timeout_ms, request.digest)
+            return await self._send_request(operations.RESOLVE, resolve, deadline + grace)
+        return status
+
+    async def wait_for_acks(self, txid: TxId, waiting: set[str], seconds: float) -> None:
+        """Wait up to ``seconds`` for the branches in ``waiting`` to apply the outcome, and remove those that have."""
+        nodes, runtime = self._nodes, self._nodes.runtime
+        until = runtime.time() + seconds
+        while not nodes.is_closed and (left_s := until - runtime.time()) > 0:
+            with suppress(RaftcoordError):
+                row = await self.ask(operations.SHOW, (txid,), left_s)
+                if row is not None and row["state"] is not State.UNDECIDED:
+                    waiting.intersection_update(row["outstanding"])
+            if not waiting:
+                return
+            if nodes.in_use.is_leaderless:  # its rows do not change
+                nodes.next_round_robin(runtime.time())
+            await runtime.sleep(_ACK_POLL_S)
+
+    async def _send_submit(
+        self, operation: Operation[Any, TxnStatus], request: Any, deadline: float, grace: float
+    ) -> TxnStatus:
+        try:
+            return await self._send_request(operation, request, deadline)
+        except TxidUsed:
+            return await self._await_earlier_submit(operation, request, deadline + grace)
 
     async def _await_earlier_submit(
         self, operation: Operation[Any, TxnStatus], request: Any, until: float

@@ -91,8 +91,6 @@ from raftcoord.errors import (
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering
 from raftcoord.types import Outcome, State, Verdict
 
-_ACK_POLL_S: Final = 0.05
-
 ACK_TIMEOUT_S: Final = 1.0
 """How long a transaction with locks waits for the nodes to record that it is complete (s)."""
 
@@ -638,13 +636,9 @@ async def wait_for_databases(tx: ClientCoordinator) -> None:
 
 
 async def _wait_for_acks(tx: ClientCoordinator, waiting: set[str], seconds: float) -> None:
-    until = tx.io.time() + seconds
-    while waiting and (left_s := until - tx.io.time()) > 0:
+    if waiting:
         with contextlib.suppress(RaftcoordError):
-            row = await tx.services.requests.ask(operations.SHOW, tx.internal_txid, seconds=left_s)
-            if row is not None:
-                waiting.intersection_update(row["outstanding"])
-        await tx.io.sleep(_ACK_POLL_S if waiting else 0)
+            await tx.services.requests.send(lambda executor: executor.wait_for_acks(tx.internal_txid, waiting, seconds))
     if waiting:
         _log.warning(
             "transaction %s is decided, but %s did not apply the outcome before the timeout. For details, run: "

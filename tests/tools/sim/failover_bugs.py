@@ -15,7 +15,7 @@ def _extend_unless_lost(self: AsyncLock, sent_at: float) -> None:
 
 
 grant_without_barrier = replacing(
-    (LockQueue, "_wait_after_barrier", LockQueue._wait), (port_rpc, "CONFIRMS_GRANTS_KEY", "unused")
+    (LockQueue, "_wait_after_barrier", LockQueue._wait), (port_rpc, "HANDLES_ISOLATION_KEY", "unused")
 )
 """A node of release 0.7."""
 lapsed_ticket_is_extended = replacing((AsyncLock, "renewed", _extend_unless_lost))
