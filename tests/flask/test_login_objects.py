@@ -41,6 +41,7 @@ class Cart(Base):
     notes = orm.mapped_column(MutableDict.as_mutable(sa.JSON()), default={})
     credit = orm.composite(Money, sa.Column("cents", sa.Integer, default=0))
     items = orm.relationship(Item)
+    item = orm.relationship(Item, uselist=False, viewonly=True)
 
 
 CART = sa.select(Cart).filter_by(id=1)
@@ -153,3 +154,59 @@ def test_lock_copies_only_the_objects_that_it_loads(post: Post) -> None:
     with patch.object(internals, "SavedObject", wraps=internals.SavedObject) as saved:
         post(CART, lock_and_sum)
     assert saved.call_count == 1
+
+
+CHEAP = Item.cents <= 950
+FILTERS = {
+    "contains_eager": CART.join(Cart.items).where(CHEAP).options(orm.contains_eager(Cart.items)),
+    "and_": CART.options(orm.selectinload(Cart.items.and_(CHEAP))),
+    "join": CART.options(orm.joinedload(Cart.items.and_(CHEAP))),
+    "criteria": CART.options(orm.selectinload(Cart.items), orm.with_loader_criteria(Item, CHEAP)),
+}
+
+
+@pytest.mark.parametrize("load", [orm.lazyload, orm.selectinload, orm.joinedload])
+def test_lock_refreshes_the_views_unfiltered_collection(post: Post, load: Any) -> None:
+    def view(session: Any) -> int:
+        session.scalars(FILTERED).unique().one()
+        items = (cart := session.get(Cart, 2)).items
+        lock = session.query(Cart).options(load(Cart.items)).with_for_update(of=Cart)
+        lock.all()
+        assert cart.items is items
+        session.execute(ADD_ITEM.values(cents=3, cart_id=2))
+        lock.all()
+        return len(cart.items)
+
+    assert post(CART, view) == 1
+
+
+@pytest.mark.parametrize("name", FILTERS)
+def test_lock_applies_its_own_filter_and_later_locks_keep_it(post: Post, name: str) -> None:
+    def view(session: Any) -> list[int]:
+        session.scalars(FILTERS[name].with_for_update(of=Cart)).unique().one()
+        return [lock_and_sum(session), lock_and_sum(session)]
+
+    assert post(FILTERS[name], view) == [951, 951]
+
+
+@pytest.mark.parametrize(("name", "total"), [("contains_eager", 950), ("and_", 950), ("join", 951), ("criteria", 951)])
+@pytest.mark.parametrize("locks_first", [False, True])
+def test_retry_repeats_the_filter_if_it_can(post: Post, name: str, total: int, locks_first: bool) -> None:
+    def view(session: Any) -> int:
+        if "has_run" not in g:
+            g.has_run = locks_first and lock_and_sum(session)
+            session.execute(sa.text("DO $$ BEGIN RAISE serialization_failure; END $$"))
+        return lock_and_sum(session)
+
+    assert post(FILTERS[name], view) == (950 if locks_first else total)
+
+
+def test_lock_refreshes_a_one_to_one_relationship_unless_it_is_filtered(post: Post) -> None:
+    def view(session: Any) -> list[int]:
+        session.scalars(CART.options(orm.joinedload(Cart.item.and_(Item.cents == 50000)))).one()
+        cart = session.get(Cart, 2)
+        assert cart.item is None
+        session.execute(ADD_ITEM.values(cents=3, cart_id=2))
+        return [each.item.cents for each in session.query(Cart).order_by(Cart.id != cart.id).with_for_update()]
+
+    assert post(CART, view) == [3, 50000]

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
+from weakref import WeakValueDictionary
 
 from sqlalchemy import Select, TextClause, column, orm
 from sqlalchemy.engine import Connection, Engine, Transaction
@@ -18,6 +19,8 @@ from sqlalchemy.util import greenlet_spawn as greenlet_spawn
 from raftcoord._internal.versions import make_unsupported_error, require_names
 
 _checked_dialects: set[type] = set()
+_filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
+"""Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
 
 # -- sessions
 
@@ -166,6 +169,8 @@ class SavedObject:
         self._changes, self._backrefs = dict(state.committed_state), dict(state._pending_mutations)
         collections = (each.key for each in state.mapper.relationships if each.uselist and each.key in self.values)
         self._adapters = {name: getattr(self.values[name], "_sa_adapter", None) for name in collections}
+        self.filtered = set(find_contained_collections(state))
+        self.filtered |= {name for name in self.values if _filtered.get((id(state), name)) is state}
 
     @property
     def is_reloaded(self) -> bool:
@@ -185,7 +190,20 @@ class SavedObject:
             orm.attributes.flag_dirty(self.instance)
             state.committed_state.update(self._changes)
             state._pending_mutations.update(self._backrefs)
-        for name in (*names, *self._changes):
+        self._put_back([*names, *self._changes])
+
+    def restore_equal_collections(self) -> None:
+        """Put back the collections whose members are unchanged, because the view may still refer to them."""
+        for name, adapter in self._adapters.items():
+            if adapter is None or name not in self.state.dict:
+                continue
+            is_same = list(map(id, adapter)) == list(map(id, list_members(self.state, name)))
+            if is_same and self.values[name] == self.state.dict[name]:  # a dictionary's keys can change too
+                self._put_back([name])
+
+    def _put_back(self, names: list[str]) -> None:
+        state = self.state
+        for name in names:
             state.dict.pop(name, None)
             if name in self.values:
                 state.dict[name] = self.values[name]
@@ -194,8 +212,11 @@ class SavedObject:
 
 
 @contextmanager
-def save_loaded_objects(session: orm.Session) -> Iterator[Iterable[SavedObject]]:
-    """Save each object just before a query of the block can overwrite it. Saving all would slow down loops."""
+def save_loaded_objects(session: orm.Session, filters: set[Any]) -> Iterator[Iterable[SavedObject]]:
+    """Save each object just before a query of the block can overwrite it. Saving all would slow down loops.
+
+    This also marks the collections that the query loads with ``filters``, which come from ``find_filters``.
+    """
     objects: Any = session.identity_map
     saved: dict[Any, SavedObject | None] = {}
     original, is_nested = objects.get, "get" in vars(objects)
@@ -210,16 +231,27 @@ def save_loaded_objects(session: orm.Session) -> Iterator[Iterable[SavedObject]]
     try:
         yield result
         result.extend(filter(None, saved.values()))
+        for instance in (each for each in map(original, saved if filters else ()) if each is not None):
+            state: Any = orm.attributes.instance_state(instance)
+            before = getattr(saved[state.key], "values", {})
+            for each in state.mapper.relationships:
+                if filters & {each, each.mapper} and state.dict.get(each.key, ...) is not before.get(each.key, ...):
+                    mark_filtered(state, each.key)
     finally:
         objects.get = original
         if not is_nested:
             del objects.get
 
 
-def find_contained_collections(state: Any, filtered: frozenset[Any]) -> Iterator[str]:
-    """Yield the names of an object's collections that were loaded with ``contains_eager`` or ``and_``.
+def mark_filtered(state: Any, name: str) -> None:
+    if name in state.dict:
+        _filtered[id(state), name] = state.dict[name] if state.mapper.relationships[name].uselist else state
 
-    ``filtered`` comes from the observed queries. An earlier query shows in members that it loaded with their owner.
+
+def find_contained_collections(state: Any) -> Iterator[str]:
+    """Yield the names of an object's filtered collections.
+
+    A query before ``adopt`` has left no mark. It shows in the options, or in members that it loaded with their owner.
     """
     loads: Any = [each for option in state.load_options for each in getattr(option, "context", [option])]
     loads = [each for each in loads if getattr(each, "strategy", None) and "eager_from_alias" not in each.local_opts]
@@ -228,13 +260,15 @@ def find_contained_collections(state: Any, filtered: frozenset[Any]) -> Iterator
     for each in state.mapper.relationships:
         if not each.uselist or each.key not in state.dict:
             continue
-        if own := [load for path, load in paths if each in path[-2:]]:
+        if _filtered.get((id(state), each.key)) is state.dict[each.key] or each.mapper in find_filters(state):
+            yield each.key
+        elif own := [load for path, load in paths if each in path[-2:]]:
             if any(load._extra_criteria for load in own):
                 yield each.key
         else:
             members = map(orm.attributes.instance_state, list_members(state, each.key))
             is_joined = any(one.runid == state.runid and each in one.load_path.path[-2:] for one in members)
-            if each in filtered or (is_joined and not joins_all and each.lazy not in ("joined", False)):
+            if is_joined and not joins_all and each.lazy not in ("joined", False):
                 yield each.key
 
 
@@ -258,16 +292,25 @@ def looks_like_read(statement: Any) -> bool:
 
 def get_load_option(select: Any, given: Mapping[str, Any], name: str) -> bool:
     """Return an option that the statement, the call's execution options or a Query can set."""
-    default = getattr(given.get("_sa_orm_load_options", orm.Query.load_options), f"_{name}")
+    default = getattr(given.get("_sa_orm_load_options", orm.Query.load_options), f"_{name}", None)
     return bool({**select.get_execution_options(), **given}.get(name, default))
 
 
-def find_filtered_collections(statement: Any) -> set[Any]:
-    """Return the collections that a query loads with ``contains_eager`` or ``and_``."""
-    options = getattr(statement, "_with_options", ())
+def find_filters(source: Any) -> set[Any]:
+    """Return the relationships in ``contains_eager`` or ``and_``, and the mappers in ``with_loader_criteria``.
+
+    ``source`` is a statement, or the state of an object. A state has the filters that a refresh applies again.
+    """
+    is_state = isinstance(source, orm.InstanceState)
+    options = source.load_options if is_state else getattr(source, "_with_options", ())
     loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
+    if is_state:
+        loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)
     paths = (each.path.path for each in loads if "eager_from_alias" in each.local_opts or each._extra_criteria)
-    return {each for path in paths for each in path[-2:] if getattr(each, "uselist", False)}
+    mappers = {
+        each for option in options if isinstance(option, orm.LoaderCriteriaOption) for each in option._all_mappers()
+    }
+    return mappers | {each for path in paths for each in path[-2:] if isinstance(each, orm.RelationshipProperty)}
 
 
 def entity_of(select: Any) -> Any:

@@ -1,13 +1,17 @@
 """Makes a view's locking queries refresh what a login has read before the lock.
 
-SQLAlchemy's ``populate_existing`` does that, but it also discards relationships and unflushed changes, so they are put
-back after the query. A filtered collection cannot be read again, because only its own query has the filter.
+SQLAlchemy's ``populate_existing`` does that, but it also discards relationships and unflushed changes, so they are read
+again or put back. A filtered collection cannot be read again, because only its own query has the filter.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import orm
+from sqlalchemy.exc import InvalidRequestError
 
 from raftcoord.integrations.sqlalchemy import internals
 
@@ -15,20 +19,40 @@ if TYPE_CHECKING:
     from raftcoord.integrations.sqlalchemy.session import Session
 
 
+def run_and_mark_filtered(session: Session, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
+    """Return the result of ``run(statement)``, and mark the collections that it filters, unless it streams."""
+    filters = internals.find_filters(statement) if getattr(statement, "is_select", False) else set()
+    if not session._atomic.reloads_locked_rows:  # outside a view, buffer as few results as possible
+        filters = {each for each in filters if getattr(each, "uselist", False)}
+    if not filters or any(
+        internals.get_load_option(statement, given, each) for each in ("yield_per", "stream_results")
+    ):
+        return run(statement)
+    with internals.save_loaded_objects(session, filters):
+        return run(statement, execution_options={**given, "prebuffer_rows": True})
+
+
 class LockedRows:
     """Runs the locking queries of one view. Create it before the view runs."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        states, self._filtered = session.identity_map.all_states(), session._filtered_collections
-        self._earlier = {(state, name): value for state in states for name, value in state.dict.items()}
-        self.contained = {
+        self._contained = {
             (state, name): internals.list_members(state, name)
-            for state in states
-            for name in internals.find_contained_collections(state, self._filtered)
+            for state in session.identity_map.all_states()
+            for name in internals.find_contained_collections(state)
         }
         """The members of the collections that the login has filtered."""
         self._always_flushes = not session.autoflush  # released programs may rely on this flush
+
+    def restore_filtered(self) -> None:
+        """Put back the login's filtered collections before a retry, unless their refresh has applied the filter."""
+        for (state, name), members in self._contained.items():
+            if (owner := state.obj()) is not None:
+                relationship = state.mapper.relationships[name]
+                if name not in state.dict or not internals.find_filters(state) & {relationship, relationship.mapper}:
+                    orm.attributes.set_committed_value(owner, name, members)
+                internals.mark_filtered(state, name)
 
     def execute(self, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
         """Return the result of ``run(statement)`` with the execution options ``given``."""
@@ -36,36 +60,40 @@ class LockedRows:
         if self._always_flushes or (session.autoflush and internals.get_load_option(statement, given, "autoflush")):
             session.flush()
         if internals.get_load_option(statement, given, "populate_existing"):
-            return run(statement)
-        reloading = statement.execution_options(populate_existing=True)
-        with internals.save_loaded_objects(session) as saved:
+            return run_and_mark_filtered(session, run, statement, given)
+        reloading, filters = statement.execution_options(populate_existing=True), internals.find_filters(statement)
+        with internals.save_loaded_objects(session, filters) as saved:
             result = run(reloading, execution_options={**given, "prebuffer_rows": True})
-        stale = [(each, self._restore(each)) for each in saved if each.is_reloaded]
+        stale = [(each, self._restore(each, filters)) for each in saved if each.is_reloaded]
         with session.no_autoflush:
             for each, names in stale:
-                if names:  # asynchronous code cannot load them on access
-                    session.refresh(each.instance, names)
-                for name, value in each.state.dict.items():
-                    if (each.state, name) in self._earlier and value is not each.values.get(name):
-                        self._earlier[each.state, name] = value
+                self._reload(each, names)
         return result
 
-    def _must_keep(self, saved: internals.SavedObject, relationship: Any) -> bool:
-        """Return whether the view has loaded the relationship, or a query has filtered it."""
-        key = saved.state, relationship.key
-        if key not in self._earlier or key in self.contained or relationship in self._filtered:
-            return True
-        is_replaced = saved.values[relationship.key] is not self._earlier[key]
-        return is_replaced and relationship in self._session._filtered_collections
+    def _reload(self, saved: internals.SavedObject, names: list[str]) -> None:
+        """Read the attributes ``names``, because asynchronous code cannot load them on access."""
+        state = saved.state
+        for each in state.mapper.relationships:
+            if each.key in names and each.lazy not in ("noload", None):
+                with suppress(InvalidRequestError):  # raiseload
+                    getattr(saved.instance, each.key)  # a refresh may also overwrite the members
+        if rest := [name for name in names if name not in state.dict]:
+            self._session.refresh(saved.instance, rest)
+        saved.restore_equal_collections()
+        for name in saved.filtered:
+            internals.mark_filtered(state, name)
 
-    def _restore(self, saved: internals.SavedObject) -> list[str]:
+    def _restore(self, saved: internals.SavedObject, filters: set[Any]) -> list[str]:
         """Put back what the view must keep, and return the names of the attributes that must be read again."""
         state, before, now = saved.state, saved.values, saved.state.dict
         loaded = [each for each in state.mapper.relationships if each.key in before]
+        filters = filters | {each for each in internals.find_filters(state) if isinstance(each, orm.Mapper)}
+        saved.filtered |= {each.key for each in loaded if filters & {each, each.mapper}}
         kept = [
             each.key
             for each in loaded
-            if self._must_keep(saved, each)
+            if each.key in saved.filtered
+            and not filters & {each, each.mapper}
             and all(  # a changed foreign key refers to another object
                 before[name] == now[name]
                 for name, column in state.mapper.columns.items()

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import SessionTransaction
-from sqlalchemy.orm.attributes import set_committed_value
 
 from raftcoord._frameworks.common import run_with_retries
 from raftcoord._internal.log_once import warn_once
@@ -197,9 +196,8 @@ class SharedSession:
                 for each, names in loaded if is_repeat else ():
                     if names and each in session:  # asynchronous code cannot load expired attributes
                         session.refresh(each, names)
-                for (state, name), members in self._locked_rows.contained.items() if is_repeat else ():
-                    if (owner := state.obj()) is not None:  # only the dependency's query has the filter
-                        set_committed_value(owner, name, members)
+                if is_repeat:
+                    self._locked_rows.restore_filtered()
                 yield last
 
         try:
