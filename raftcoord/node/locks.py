@@ -181,7 +181,7 @@ def _build_row(ticket: Ticket, table: LockTable) -> LockRow:
 def _make_retryable(result: Any) -> Any:
     """Convert NotKnown to Unavailable, because lock requests are safe to retry. Other results pass through."""
     if isinstance(result, NotKnown):
-        return Unavailable("no majority has confirmed it in time; repeat the request, that is safe")
+        return Unavailable("no majority has confirmed the request in time; it is safe to repeat it")
     return result
 
 
