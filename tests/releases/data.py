@@ -128,7 +128,8 @@ def record(revision: str) -> None:
         subprocess.run([sys.executable, "-P", __file__, "--write", data], cwd=data, env=environment, check=True)
         files = ["aborted.json", "committed.json", "outputs.json", "bank-a.db", "ledger.backup"]
         files += [f"data/n1/{name}" for name in NODE_FILES]
-        subprocess.run(["tar", "-czf", here / f"data-of-{revision}.tar.gz", "-C", data, *files], check=True)
+        tar = ["tar", "--owner=0", "--group=0", "-czf", str(here / f"data-of-{revision}.tar.gz")]
+        subprocess.run([*tar, "-C", data, *files], check=True)
 
 
 if __name__ == "__main__":

@@ -23,47 +23,38 @@ NOT_PUBLIC: Final = {
     "They test the operator's tools, mostly through private names.": "admin operations processes resolver tools",
     "They test that release's files, figures or test helpers.": "comparison deploy footprint networks repo support",
     "They compare that release with earlier ones.": "releases",
-    "It imports the private function that examined stack frames.": "participants/test_reloaders.py",
 }
 """The folders and files of ``tests`` that do not run, keyed by the reason."""
 
-DOUBLES: Final = ("tests/node/local_consensus.py",)
+DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py")
 """Helpers that implement a private interface, and therefore come from this release."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
-    "They search the source for private names, and mistake raftcoord._internal for one.": (
-        "tests/integrations/test_private_names.py::test_private_names_are_listed_and_used_in_one_file",
-        "test_private.py::test_private_names_are_listed_and_used_in_one_file",  # in the Django app's suite
+    "The top-level help lists rarely needed commands without their summaries.": (
+        "tests/cli/test_every_command.py::test_group_help_lists_full_summaries[raftcoord]",
     ),
-    "They call a method of the private class StoredBranch, which has another parameter.": (
-        "tests/steps/test_values.py::test_typed_payload_keeps_its_extra_fields",
-        "tests/steps/test_values.py::test_encoding_rejects_oversized_nested_value",
+    "It expects `up` to report that it starts nodes which are already running.": (
+        "tests/cli/test_bad_input.py::test_ctrl_c_in_up_command_does_not_stop_already_running_nodes",
     ),
-    "The shell also completes 'leader' and 'follower'.": (
-        "tests/cli/test_usage.py::test_shell_completes_nodes_resources_and_drills",
+    "Its scripted nodes have no response to the private request lock_token.": (
+        "tests/client/transport/test_failover.py::test_break_lock_is_not_retried",
     ),
-    "They expect a caller to wait for a lock that its own transaction keeps, which broke programs of 0.5.": (
-        "tests/services/test_commit_effects.py::test_lock_is_held_until_caller_ends",
-        "tests/services/test_commit_effects.py::test_lock_outlasts_dropped_hooks",
-        "tests/services/test_commit_effects.py::test_dependency_lock_is_held_until_caller_ends",
-        "tests/services/test_commit_effects.py::test_tasks_of_one_function_share_a_lock",
-        "tests/services/test_commit_effects.py::test_django_lock_and_caches_follow_the_callers_commit",
+    "It checks a private detail of the protocol: which connections subscribe to leader hints.": (
+        "tests/client/transport/test_leader.py::test_prefer_any_keeps_the_first_node_and_gets_no_hints",
     ),
-    "A lock that is acquired again gets a higher token, and accepts other options, as in 0.5.": (
-        "tests/services/test_commit_effects.py::test_function_can_acquire_its_lock_again",
-        "tests/services/test_commit_effects.py::test_overlapping_lock_keeps_all_earlier_names",
+    "It compares the source with that release's list of SQLAlchemy's private names.": (
+        "tests/integrations/test_private_names.py::test_private_names_are_listed_and_used_in_one_file"
+        "[raftcoord.integrations.sqlalchemy.internals-names0]",
     ),
-    "It expects a stopping process to wait for its replacement, which stalled recycled workers.": (
-        "tests/services/test_stopping.py::test_last_resolver_warns_if_it_ends_between_two_calls",
+    "It counts a participant's private statements, and a batch needs fewer.": (
+        "tests/participants/test_database.py::test_phases_apply_once_despite_kill_9[together-sqlite]",
+        "tests/participants/test_database.py::test_phases_apply_once_despite_kill_9[together-postgresql]",
     ),
-    "They expect silent two-phase listeners, and a keyed session that connects before the function has run.": (
-        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[psycopg-key]",
-        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[asyncpg-step]",
-        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[pymysql-task]",
-        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[pysqlite-second database]",
+    "It removes the guide's resolver and expects an empty log, but a missing resolver is logged.": (
+        "tests/databases/test_databases_page.py::test_documented_transfer_commits[transfer]",
     ),
-    "It fails if an earlier test has left a prepared branch on the shared server.": (
-        "tests/no_nodes/test_switching.py::test_start_names_the_command_that_finishes_prepared_branches[postgresql]",
+    "It expects four requests with one key to run their function at once, which was a wrong result.": (
+        "tests/integrations/test_sqlalchemy_keys.py::test_duplicates_share_a_small_pool",
     ),
 }
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""

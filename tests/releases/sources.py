@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LATEST = "35106629"
-"""The previous release, 0.6.0."""
+LATEST = "7180de2a"
+"""The previous release, 0.7.0."""
 SHARED: list[Path] = []
 """The directory that all workers of this run share, once conftest.py has set it."""
 

@@ -4,17 +4,19 @@
 
 The script unpacks that commit and inspects it in a second process. It only adds to a record. A record has these parts:
 
-    names       the public names of the modules in scripts/modules.toml, with their parameters
+    names       the public names of the modules in scripts/modules.toml, with their signatures
     commands    the commands, with their options
     imports     the import lines in the README and the docs
     references  the dotted names and ``module:name`` strings in the README and the docs, and the entry points
     programs    the modules that ``python -m`` runs
 
 A module that had no ``__all__`` in the release is recorded with those names of today's ``__all__`` that it had.
+The two oldest records also list libraries' methods and unexported helpers, with only the names of their parameters.
 """
 
 from __future__ import annotations
 
+import enum
 import importlib
 import inspect
 import json
@@ -25,9 +27,9 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Set
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -44,14 +46,79 @@ _REFERENCE = re.compile(r"\braftcoord(?:\.\w+)+(?::\w+)?")
 _PROGRAM = re.compile(r"-m (raftcoord[\w.]*\w)")
 
 
-def parameters(function: Any) -> list[str]:
-    """The parameters that a caller can pass by name."""
+class Parameter(NamedTuple):
+    position: int | None
+    can_be_named: bool
+    default: str
+
+
+def signature(function: Any) -> str:
+    """The parameters in Python's notation, separated by spaces: ``a / b=1 * c=None **kwargs``."""
     try:
         declared = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
-        return []
-    named = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
-    return [each.name for each in declared if each.kind in named and each.name != "self"]
+        return ""
+    if inspect.isclass(function) and is_ours(function.__init__) and [each.name for each in declared] == ["_", "__"]:
+        return signature(function.__init__)  # __new__ ignores the arguments
+    words: dict[int, list[str]] = {kind: [] for kind in range(inspect.Parameter.VAR_KEYWORD + 1)}
+    for each in declared:
+        if each.name != "self":
+            default = "" if each.default is each.empty else f"={_describe(each.default)}"
+            words[each.kind].append(each.name + default)
+    positional, either, args, keyword, kwargs = words.values()
+    star = ["*args"] if args else ["*"] * bool(keyword)
+    return " ".join(positional + ["/"] * bool(positional) + either + star + keyword + ["**kwargs"] * bool(kwargs))
+
+
+def _describe(default: Any) -> str:
+    """A default as one word that is the same in every process. Functions and other objects give ``...``."""
+    if isinstance(default, enum.Enum):
+        return _describe(default.value)
+    if default is None or isinstance(default, int | float | str | bytes):
+        return repr(default).replace(" ", r"\x20")
+    if isinstance(default, type):
+        return default.__name__
+    if isinstance(default, tuple | list):
+        return f"({','.join(map(_describe, default))})"
+    if isinstance(default, Set | Mapping):
+        items = default.items() if isinstance(default, Mapping) else default
+        return f"{{{','.join(sorted(map(_describe, items)))}}}"
+    return "..."
+
+
+def parse(text: str) -> dict[str, Parameter]:
+    found: dict[str, Parameter] = {}
+    has_position = True
+    for word in text.split():
+        name, _, default = word.partition("=")
+        if name == "/":
+            found = {key: each._replace(can_be_named=False) for key, each in found.items()}
+        elif name.startswith("*"):
+            if name != "*":
+                found[name] = Parameter(len(found) if name == "*args" else None, False, "...")
+            has_position = False
+        else:
+            found[name] = Parameter(len(found) if has_position else None, True, default)
+    return found
+
+
+def find_breaks(released: str, current: str) -> Iterator[tuple[str, str]]:
+    """Yield each parameter that changes or fails a call of the released signature, with the reason."""
+    remaining = parse(current)
+    by_position = {each.position: name for name, each in remaining.items()}
+    for name, old in parse(released).items():
+        is_anonymous = not old.can_be_named and name.isidentifier()
+        new = remaining.pop(by_position.get(old.position, "") if is_anonymous else name, None)
+        if new is None:
+            yield name, "is gone"
+            continue
+        if old.position not in (None, new.position):
+            yield name, "is keyword-only" if new.position is None else "has moved"
+        if old.can_be_named and not new.can_be_named:
+            yield name, "is positional-only"
+        if old.default not in ("", new.default):
+            yield name, f"defaults to {new.default or 'nothing'} instead of {old.default}"
+    yield from ((name, "is new and required") for name, new in remaining.items() if not new.default)
 
 
 def commands() -> dict[str, str]:
@@ -82,15 +149,15 @@ def _names(checkout: Path, exported: dict[str, list[str]]) -> Iterator[tuple[str
         assert Path(module.__file__).is_relative_to(checkout), module
         for name in getattr(module, "__all__", None) or [name for name in names_today if hasattr(module, name)]:
             value = getattr(module, name)
-            yield f"{module_name}:{name}", " ".join(parameters(value)) if _is_ours(value) else ""
+            yield f"{module_name}:{name}", signature(value) if is_ours(value) else ""
             for attribute in dir(value) if inspect.isclass(value) else ():
                 if attribute.startswith("_") or not inspect.isroutine(inspect.getattr_static(value, attribute, None)):
                     continue
-                if _is_ours(method := getattr(value, attribute)) and f"{name}.{attribute}" not in _CALLBACKS:
-                    yield f"{module_name}:{name}.{attribute}", " ".join(parameters(method))
+                if is_ours(method := getattr(value, attribute)) and f"{name}.{attribute}" not in _CALLBACKS:
+                    yield f"{module_name}:{name}.{attribute}", signature(method)
 
 
-def _is_ours(value: Any) -> bool:
+def is_ours(value: Any) -> bool:
     """False for what comes from Python or a library, whose parameters change with their versions."""
     return (getattr(value, "__module__", None) or "").startswith("raftcoord")
 

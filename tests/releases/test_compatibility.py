@@ -15,6 +15,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from fnmatch import fnmatchcase
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord_cli.main import main
 from tests.releases.data import read_outputs, write_config
-from tests.releases.surface import MODULES, RECORDED, options, parameters
+from tests.releases.surface import MODULES, RECORDED, find_breaks, is_ours, options, parse, signature
 from tests.support.until import until
 
 BEFORE: dict[str, dict[str, Any]] = json.loads(RECORDED.read_text())
@@ -40,6 +41,22 @@ INHERITED = (
     "Session.merge_all",
 )
 """Recorded methods of SQLAlchemy's own classes, which its older releases lack."""
+ACCEPTED = (
+    # The default is every kind of fault, and releases add kinds.
+    (tuple(BEFORE), "*.sim*:Settings", "kinds"),
+    # The default label in logs was "client", and is the name of the script.
+    (("4e3fdea",), "raftcoord:*Client*", "name"),
+    # The next release inserted a field into this undocumented tuple, and its order must stay.
+    (("2ead508",), "*:Answered", "text why"),
+)
+"""The known differences between signatures: releases, a pattern of names, and parameters."""
+
+
+def is_accepted(release: str, name: str, parameter: str) -> bool:
+    return any(
+        release in releases and fnmatchcase(name, pattern) and parameter in parameters.split()
+        for releases, pattern, parameters in ACCEPTED
+    )
 
 
 def in_any_release(part: str) -> list[str]:
@@ -83,9 +100,32 @@ def test_released_names_and_parameters_exist(release: str) -> None:
             continue
         if isinstance(found, enum.EnumType):  # its parameters are those of Python, and differ between its versions
             continue
-        if gone := set(given.split()) - set(parameters(found)):
-            lost[name] = f"programs name these parameters: {', '.join(gone)}"
+        current = signature(found)
+        if is_ours(found):
+            breaks = dict(find_breaks(given, current))
+        else:  # the order and the defaults depend on the library's version
+            breaks = {each: "is gone" for each in parse(given).keys() - parse(current).keys() if each.isidentifier()}
+        lost |= {f"{name}({each})": why for each, why in breaks.items() if not is_accepted(release, name, each)}
     assert not lost
+
+
+@pytest.mark.parametrize(
+    ("parameters", "breaks"),
+    [
+        ("a, /, b, c=1, d=2, *, e='x y', **rest", {}),
+        ("renamed, b=0, c=1, d=2, new=0, e='x y', **more", {}),
+        ("a, /, b, d=2, c=1, *, e='x y', **rest", {"c": "has moved", "d": "has moved"}),
+        ("a, /, b, c=1, new=0, d=2, *, e='x y', **rest", {"d": "has moved"}),
+        ("a, /, b, c=1, *, d=2, e='x y', **rest", {"d": "is keyword-only"}),
+        ("a, b, /, c=1, d=2, *, e='x y', **rest", {"b": "is positional-only"}),
+        ("a, /, b, c=3, d=2, *, e='x y', **rest", {"c": "defaults to 3 instead of 1"}),
+        ("a, /, b, c, d=2, *, e='x y', **rest", {"c": "defaults to nothing instead of 1"}),
+        ("a, /, b, c=1, d=2, *, new", {"e": "is gone", "**kwargs": "is gone", "new": "is new and required"}),
+    ],
+)
+def test_only_incompatible_signatures_are_reported(parameters: str, breaks: dict[str, str]) -> None:
+    released, current = (eval(f"lambda {each}: 0") for each in ("a, /, b, c=1, d=2, *, e='x y', **rest", parameters))
+    assert dict(find_breaks(signature(released), signature(current))) == breaks
 
 
 @pytest.mark.parametrize("release", BEFORE)

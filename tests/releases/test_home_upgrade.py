@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -66,7 +67,7 @@ class Deployment:
 def upgrades() -> Iterator[Any]:
     """Each release meets each database, and one of them under a longer load."""
     names = ("psycopg", "pymysql", "sqlite3", "pymysql-on-mysql")
-    for release, loaded in zip((LATEST, "0701c22b", BEFORE, "c087821b"), names, strict=True):
+    for release, loaded in zip((LATEST, "0701c22b", BEFORE, "c087821b", "35106629"), cycle(names)):
         for name in names:
             is_default = release in (BEFORE, LATEST) and name != "pymysql-on-mysql"
             yield pytest.param(name, 8, release, marks=() if is_default else pytest.mark.nightly)

@@ -1,4 +1,4 @@
-"""This release finishes the work of the previous two, and the reverse. Their callers and services work together."""
+"""This release finishes the work of the previous three, and the reverse. Their callers and services work together."""
 
 from __future__ import annotations
 
@@ -35,13 +35,14 @@ for command in sys.argv[1:]:
     except SystemExit as error:
         assert not error.code, command
 """
+RELEASE_0_5, RELEASE_0_6 = (pytest.param(each, marks=pytest.mark.nightly) for each in ("c087821b", "35106629"))
 CALLS = [
     *(f"reserve {name}" for name in ("committed", "aborted", "commits", "aborts")),
     *("confirm committed", "cancel aborted", "confirm commits", "cancel aborts"),
 ]
 
 
-@pytest.fixture(scope="module", params=[LATEST, "c087821b"])
+@pytest.fixture(scope="module", params=[LATEST, RELEASE_0_6, RELEASE_0_5])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -79,8 +80,11 @@ def test_redis_branches_are_finished_once(releases: tuple[Path, Path], tmp_path:
 
 
 @pytest.mark.slow("it starts mongod")
-def test_mongodb_branches_are_finished_once(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
-    previous = unpack(LATEST, tmp_path_factory.mktemp("previous-release"))
+@pytest.mark.parametrize("revision", [LATEST, RELEASE_0_6])
+def test_mongodb_branches_are_finished_once(
+    revision: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    previous = unpack(revision, tmp_path_factory.mktemp("previous-release"))
     with mongodb.running(tmp_path / "server") as server:
         for writer, reader in ((previous, ROOT), (ROOT, previous)):
             run(writer, WORK, "reserve", server.url, cwd=tmp_path)

@@ -7,12 +7,14 @@ import os
 import subprocess
 import sys
 import tempfile
-from contextlib import closing
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftcoord import AsyncClient
 from raftcoord._internal.loops import wait_until
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import RaftcoordError
@@ -31,11 +33,11 @@ from tests.support.shell import process
 
 pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
 
-BEFORE = LATEST
+BEFORE = "35106629"
 """The last release with an older cluster version."""
 VERSION_BEFORE = 6
 """The version of a cluster that was founded with it."""
-EARLIER = ("c6556bf5", "6362dbdb", "0701c22b", "c087821b")
+EARLIER = ("c6556bf5", "6362dbdb", "0701c22b", "c087821b", BEFORE)
 """The other releases that can share a cluster with this one."""
 
 
@@ -65,6 +67,30 @@ def run(monkeypatch: pytest.MonkeyPatch, place: Path, first: Path, rate: float, 
     return dict(report.figures)
 
 
+@asynccontextmanager
+async def contending_for_lock(cluster: DrillCluster) -> AsyncIterator[None]:
+    """Two clients compete for a lock during the block. Their holds must not overlap, and their tokens must increase."""
+
+    async def contend() -> None:
+        async with AsyncClient.from_config(cluster.config_path) as client:
+            while True:
+                async with client.lock("upgrade", timeout=120, ttl=120) as lock:
+                    tokens.append(lock.token)
+                    await asyncio.sleep(0.05)
+                    assert tokens[-1] == lock.token, "both clients held the lock"
+                if is_over:
+                    return
+
+    tokens, is_over = list[int](), False
+    clients = asyncio.gather(contend(), contend())
+    try:
+        yield
+    finally:
+        is_over = True
+        await clients
+    assert tokens == sorted(set(tokens))
+
+
 def rolling_to(source: Path, nodes_max: int = 3) -> FaultAction:
     """SIGTERM of each node in turn that runs another release, the leader last, and its start with the one
     in ``source``.
@@ -74,12 +100,13 @@ def rolling_to(source: Path, nodes_max: int = 3) -> FaultAction:
         yield FaultStep(f"{nodes_max} nodes at most are restarted with the release in {source}")
         leader = await cluster.find_leader()
         others = [name for name in cluster.nodes if chosen_for(cluster.config_path, name) != source]
-        for name in sorted(others, key=lambda name: name == leader.name)[:nodes_max]:
-            await cluster.stop(name)
-            choose(cluster.config_path, name, source)
-            await cluster.start(name)
-            if not await cluster.wait_until_active(name):
-                raise PromiseBroken("not back", f"node {name} runs the release in {source}, and takes no part")
+        async with contending_for_lock(cluster):
+            for name in sorted(others, key=lambda name: name == leader.name)[:nodes_max]:
+                await cluster.stop(name)
+                choose(cluster.config_path, name, source)
+                await cluster.start(name)
+                if not await cluster.wait_until_active(name):
+                    raise PromiseBroken("not back", f"node {name} runs the release in {source}, and takes no part")
         yield FaultStep("they run it")
 
     return roll
@@ -220,7 +247,7 @@ with raftcoord.Client.from_config("cluster.yaml") as client:
         )
         for release in (*EARLIER, LATEST)
         for old in ("node", "service", "program", "node service", "node program", "service program")
-        if release == LATEST or " " not in old  # one old part already gives every pair of an old and a new part
+        if release in (BEFORE, LATEST) or " " not in old  # one old part already gives every mixed pair
     ],
 )
 def test_mixed_releases_interoperate(
