@@ -13,9 +13,10 @@ from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 from sqlalchemy.ext.mutable import MutableDict
+from sqlalchemy.orm import Mapped
 
 from raftcoord.flask import Raftcoord
-from raftcoord.integrations.sqlalchemy import internals
+from raftcoord.integrations.sqlalchemy import loaded_objects
 
 pytestmark = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
 
@@ -42,6 +43,8 @@ class Cart(Base):
     credit = orm.composite(Money, sa.Column("cents", sa.Integer, default=0))
     items = orm.relationship(Item)
     item = orm.relationship(Item, uselist=False, viewonly=True)
+    added = orm.relationship(Item, lazy="write_only", overlaps="items")
+    lowest: Mapped[int] = orm.query_expression()
 
 
 CART = sa.select(Cart).filter_by(id=1)
@@ -151,7 +154,7 @@ def test_lock_keeps_an_unflushed_composite(post: Post) -> None:
 
 
 def test_lock_copies_only_the_objects_that_it_loads(post: Post) -> None:
-    with patch.object(internals, "SavedObject", wraps=internals.SavedObject) as saved:
+    with patch.object(loaded_objects, "SavedObject", wraps=loaded_objects.SavedObject) as saved:
         post(CART, lock_and_sum)
     assert saved.call_count == 1
 
@@ -210,3 +213,31 @@ def test_lock_refreshes_a_one_to_one_relationship_unless_it_is_filtered(post: Po
         return [each.item.cents for each in session.query(Cart).order_by(Cart.id != cart.id).with_for_update()]
 
     assert post(CART, view) == [3, 50000]
+
+
+def test_lock_with_criteria_skips_a_write_only_relationship(post: Post) -> None:
+    def view(session: Any) -> int:
+        g.cart.added.add(Item(cents=2))
+        session.scalars(FILTERS["criteria"].with_for_update()).one()
+        return len(g.cart.items)
+
+    assert post(CART, view) == 3
+
+
+@pytest.mark.parametrize("streams", ["statement", "connection"])
+def test_streaming_query_returns_each_row_once(post: Post, streams: str) -> None:
+    def view(session: Any) -> list[int]:
+        query = FILTERS["criteria"].execution_options(**({"yield_per": 1} if streams == "statement" else {}))
+        session.connection().execution_options(stream_results=streams == "connection")
+        results = map(session.scalars, (query, query.with_for_update()))
+        sizes = [len(result.fetchmany(1)) for result in results for _ in range(2)]
+        session.connection().execution_options(stream_results=False)
+        return sizes
+
+    assert post(CART, view) == [1, 0, 1, 0]
+
+
+def test_lock_applies_its_own_expression_that_is_null(post: Post) -> None:
+    lowest = sa.select(sa.func.nullif(sa.func.min(Item.cents), 1)).scalar_subquery()
+    query = CART.options(orm.with_expression(Cart.lowest, lowest))
+    assert post(query, lambda session: session.scalar(query.with_for_update()).lowest) is None

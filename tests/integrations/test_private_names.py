@@ -1,4 +1,4 @@
-"""The private names of SQLAlchemy and FastAPI exist, and one file uses those of each."""
+"""The private names of SQLAlchemy and FastAPI exist, and only the listed files use them."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
 
 from raftcoord.fastapi import internals as of_fastapi
 from raftcoord.integrations.sqlalchemy import internals as of_sqlalchemy
+from raftcoord.integrations.sqlalchemy import loaded_objects
 from tests.differential.sqlalchemy_programs import Author
 from tests.steps.engines import Account, web_client
 
@@ -29,6 +30,7 @@ SQLALCHEMY = {
     "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state _with_options",
     "options": "_sa_orm_load_options",
     "load": "_extra_criteria",
+    "criteria": "_all_mappers",
     "state": "_pending_mutations",
     "collection": "_sa_adapter",
     "events": "_event_descriptors after_begin._clslevel",
@@ -69,6 +71,7 @@ def test_sqlalchemy_has_its_private_names() -> None:
             Select=selects[0].statement,
             options=SimpleNamespace(**selects[0].local_execution_options),
             load=orm.Load(Author).lazyload(Author.books).context[0],
+            criteria=orm.LoaderCriteriaOption,
             state=sqlalchemy.inspect(account),
             collection=Author().books,
             events=orm.Session.dispatch,
@@ -101,12 +104,12 @@ async def test_fastapi_has_its_private_names() -> None:
     assert of_fastapi.response_class_of(route) is JSONResponse
 
 
-@pytest.mark.parametrize(("module", "names"), [(of_sqlalchemy, SQLALCHEMY), (of_fastapi, FASTAPI)])
-def test_private_names_are_listed_and_used_in_one_file(module: ModuleType, names: dict[str, str]) -> None:
+@pytest.mark.parametrize(("modules", "names"), [([of_sqlalchemy, loaded_objects], SQLALCHEMY), ([of_fastapi], FASTAPI)])
+def test_private_names_are_listed_and_used_in_their_files(modules: list[ModuleType], names: dict[str, str]) -> None:
     def used_in(path: Path) -> set[str]:
         return set(re.findall(r'(?<!self)[."](_(?!internal)[a-z]\w*)', path.read_text()))
 
-    listed, own = set(re.findall(r"\b_\w+", " ".join(names.values()))), Path(str(module.__file__))
-    assert used_in(own) == listed
+    listed, own = set(re.findall(r"\b_\w+", " ".join(names.values()))), {Path(str(each.__file__)) for each in modules}
+    assert {name for path in own for name in used_in(path)} == listed
     files = {path for each in (of_fastapi, of_sqlalchemy) for path in Path(str(each.__file__)).parent.glob("*.py")}
-    assert {path: found for path in files - {own} if (found := used_in(path) & listed)} == {}
+    assert {path: found for path in files - own if (found := used_in(path) & listed)} == {}

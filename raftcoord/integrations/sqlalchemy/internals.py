@@ -1,4 +1,7 @@
-"""Every use of SQLAlchemy's private or undocumented names. Check this file for each new release of SQLAlchemy."""
+"""Uses of SQLAlchemy's private or undocumented names. The others are in loaded_objects.py.
+
+Check both files for each new release of SQLAlchemy.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
-from weakref import WeakValueDictionary
 
 from sqlalchemy import Select, TextClause, column, orm
 from sqlalchemy.engine import Connection, Engine, Transaction
 from sqlalchemy.exc import MissingGreenlet
-from sqlalchemy.ext.mutable import Mutable
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 from sqlalchemy.util import await_only as await_only
 from sqlalchemy.util import greenlet_spawn as greenlet_spawn
@@ -19,8 +20,6 @@ from sqlalchemy.util import greenlet_spawn as greenlet_spawn
 from raftcoord._internal.versions import make_unsupported_error, require_names
 
 _checked_dialects: set[type] = set()
-_filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
-"""Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
 
 # -- sessions
 
@@ -158,124 +157,6 @@ def fire_after_begin(transaction: SessionTransaction, connection: Connection) ->
     transaction.session.dispatch.after_begin(transaction.session, transaction, connection)
 
 
-# -- objects
-
-
-class SavedObject:
-    """An object's attributes and unflushed changes before a query with ``populate_existing``."""
-
-    def __init__(self, state: Any) -> None:
-        self.state, self.instance, self.values, self._run = state, state.obj(), dict(state.dict), state.runid
-        self._changes, self._backrefs = dict(state.committed_state), dict(state._pending_mutations)
-        collections = (each.key for each in state.mapper.relationships if each.uselist and each.key in self.values)
-        self._adapters = {name: getattr(self.values[name], "_sa_adapter", None) for name in collections}
-        self.filtered = set(find_contained_collections(state))
-        self.filtered |= {name for name in self.values if _filtered.get((id(state), name)) is state}
-
-    @property
-    def is_reloaded(self) -> bool:
-        return bool(self.state.runid != self._run)
-
-    def restore(self, names: list[str]) -> None:
-        """Put back the unflushed changes, the values of ``with_expression`` and the attributes ``names``."""
-        state, mapper = self.state, self.state.mapper
-        expressions = (each.key for each in mapper.column_attrs if ("query_expression", True) in each.strategy_key)
-        names = [*names, *(name for name in expressions if name in self.values and state.dict.get(name) is None)]
-        for name, value in self.values.items():
-            if isinstance(value, Mutable) and value == state.dict.get(name):  # the view may still change it in place
-                names.append(name)
-        names += [each.key for each in mapper.composites if any(part.key in self._changes for part in each.props)]
-        if self._changes:  # their UPDATE must still compare the version that was read
-            names += [name for name in self.values if mapper.columns.get(name, ...) is mapper.version_id_col]
-            orm.attributes.flag_dirty(self.instance)
-            state.committed_state.update(self._changes)
-            state._pending_mutations.update(self._backrefs)
-        self._put_back([*names, *self._changes])
-
-    def restore_equal_collections(self) -> None:
-        """Put back the collections whose members are unchanged, because the view may still refer to them."""
-        for name, adapter in self._adapters.items():
-            if adapter is None or name not in self.state.dict:
-                continue
-            is_same = list(map(id, adapter)) == list(map(id, list_members(self.state, name)))
-            if is_same and self.values[name] == self.state.dict[name]:  # a dictionary's keys can change too
-                self._put_back([name])
-
-    def _put_back(self, names: list[str]) -> None:
-        state = self.state
-        for name in names:
-            state.dict.pop(name, None)
-            if name in self.values:
-                state.dict[name] = self.values[name]
-            if (adapter := self._adapters.get(name)) is not None:
-                self.values[name]._sa_adapter, adapter.invalidated = adapter, False
-
-
-@contextmanager
-def save_loaded_objects(session: orm.Session, filters: set[Any]) -> Iterator[Iterable[SavedObject]]:
-    """Save each object just before a query of the block can overwrite it. Saving all would slow down loops.
-
-    This also marks the collections that the query loads with ``filters``, which come from ``find_filters``.
-    """
-    objects: Any = session.identity_map
-    saved: dict[Any, SavedObject | None] = {}
-    original, is_nested = objects.get, "get" in vars(objects)
-
-    def get(key: Any, default: Any = None) -> Any:
-        found = original(key)
-        if key not in saved:
-            saved[key] = None if found is None else SavedObject(orm.attributes.instance_state(found))
-        return default if found is None else found
-
-    objects.get, result = get, list[SavedObject]()
-    try:
-        yield result
-        result.extend(filter(None, saved.values()))
-        for instance in (each for each in map(original, saved if filters else ()) if each is not None):
-            state: Any = orm.attributes.instance_state(instance)
-            before = getattr(saved[state.key], "values", {})
-            for each in state.mapper.relationships:
-                if filters & {each, each.mapper} and state.dict.get(each.key, ...) is not before.get(each.key, ...):
-                    mark_filtered(state, each.key)
-    finally:
-        objects.get = original
-        if not is_nested:
-            del objects.get
-
-
-def mark_filtered(state: Any, name: str) -> None:
-    if name in state.dict:
-        _filtered[id(state), name] = state.dict[name] if state.mapper.relationships[name].uselist else state
-
-
-def find_contained_collections(state: Any) -> Iterator[str]:
-    """Yield the names of an object's filtered collections.
-
-    A query before ``adopt`` has left no mark. It shows in the options, or in members that it loaded with their owner.
-    """
-    loads: Any = [each for option in state.load_options for each in getattr(option, "context", [option])]
-    loads = [each for each in loads if getattr(each, "strategy", None) and "eager_from_alias" not in each.local_opts]
-    paths = [(getattr(each.path, "path", each.path), each) for each in loads]
-    joins_all = any(isinstance(path[-1], str) and ("lazy", "joined") in load.strategy for path, load in paths)
-    for each in state.mapper.relationships:
-        if not each.uselist or each.key not in state.dict:
-            continue
-        if _filtered.get((id(state), each.key)) is state.dict[each.key] or each.mapper in find_filters(state):
-            yield each.key
-        elif own := [load for path, load in paths if each in path[-2:]]:
-            if any(load._extra_criteria for load in own):
-                yield each.key
-        else:
-            members = map(orm.attributes.instance_state, list_members(state, each.key))
-            is_joined = any(one.runid == state.runid and each in one.load_path.path[-2:] for one in members)
-            if is_joined and not joins_all and each.lazy not in ("joined", False):
-                yield each.key
-
-
-def list_members(state: Any, name: str) -> list[Any]:
-    return [each for each in getattr(state.dict[name], "_sa_adapter", ()) if each is not None]
-
-
 # -- statements
 
 
@@ -294,23 +175,6 @@ def get_load_option(select: Any, given: Mapping[str, Any], name: str) -> bool:
     """Return an option that the statement, the call's execution options or a Query can set."""
     default = getattr(given.get("_sa_orm_load_options", orm.Query.load_options), f"_{name}", None)
     return bool({**select.get_execution_options(), **given}.get(name, default))
-
-
-def find_filters(source: Any) -> set[Any]:
-    """Return the relationships in ``contains_eager`` or ``and_``, and the mappers in ``with_loader_criteria``.
-
-    ``source`` is a statement, or the state of an object. A state has the filters that a refresh applies again.
-    """
-    is_state = isinstance(source, orm.InstanceState)
-    options = source.load_options if is_state else getattr(source, "_with_options", ())
-    loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
-    if is_state:
-        loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)
-    paths = (each.path.path for each in loads if "eager_from_alias" in each.local_opts or each._extra_criteria)
-    mappers = {
-        each for option in options if isinstance(option, orm.LoaderCriteriaOption) for each in option._all_mappers()
-    }
-    return mappers | {each for path in paths for each in path[-2:] if isinstance(each, orm.RelationshipProperty)}
 
 
 def entity_of(select: Any) -> Any:

@@ -8,28 +8,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import orm
 from sqlalchemy.exc import InvalidRequestError
 
-from raftcoord.integrations.sqlalchemy import internals
+from raftcoord.integrations.sqlalchemy import internals, loaded_objects
 
 if TYPE_CHECKING:
     from raftcoord.integrations.sqlalchemy.session import Session
 
+_BUFFERED: Final = {"prebuffer_rows": True, "stream_results": False, "yield_per": None}
+"""Options that load all objects at once. With an engine's server-side cursor, ``fetchmany`` would repeat them."""
+
+
+def _streams(statement: Any, given: Mapping[str, Any]) -> bool:
+    return any(internals.get_load_option(statement, given, each) for each in ("yield_per", "stream_results"))
+
 
 def run_and_mark_filtered(session: Session, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
     """Return the result of ``run(statement)``, and mark the collections that it filters, unless it streams."""
-    filters = internals.find_filters(statement) if getattr(statement, "is_select", False) else set()
+    filters = loaded_objects.find_filters(statement) if getattr(statement, "is_select", False) else set()
     if not session._atomic.reloads_locked_rows:  # outside a view, buffer as few results as possible
         filters = {each for each in filters if getattr(each, "uselist", False)}
-    if not filters or any(
-        internals.get_load_option(statement, given, each) for each in ("yield_per", "stream_results")
-    ):
+    if not filters or _streams(statement, given):
         return run(statement)
-    with internals.save_loaded_objects(session, filters):
-        return run(statement, execution_options={**given, "prebuffer_rows": True})
+    with loaded_objects.save_loaded_objects(session, filters):
+        return run(statement, execution_options={**given, **_BUFFERED})
 
 
 class LockedRows:
@@ -37,22 +42,25 @@ class LockedRows:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._contained = {
-            (state, name): internals.list_members(state, name)
+        self._filtered = {
+            (state, name): loaded_objects.list_members(state, name)
             for state in session.identity_map.all_states()
-            for name in internals.find_contained_collections(state)
+            for name in loaded_objects.find_filtered_collections(state)
         }
         """The members of the collections that the login has filtered."""
         self._always_flushes = not session.autoflush  # released programs may rely on this flush
 
     def restore_filtered(self) -> None:
         """Put back the login's filtered collections before a retry, unless their refresh has applied the filter."""
-        for (state, name), members in self._contained.items():
+        for (state, name), members in self._filtered.items():
             if (owner := state.obj()) is not None:
                 relationship = state.mapper.relationships[name]
-                if name not in state.dict or not internals.find_filters(state) & {relationship, relationship.mapper}:
+                if name not in state.dict or not loaded_objects.find_filters(state) & {
+                    relationship,
+                    relationship.mapper,
+                }:
                     orm.attributes.set_committed_value(owner, name, members)
-                internals.mark_filtered(state, name)
+                loaded_objects.mark_filtered(state, name)
 
     def execute(self, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
         """Return the result of ``run(statement)`` with the execution options ``given``."""
@@ -61,16 +69,19 @@ class LockedRows:
             session.flush()
         if internals.get_load_option(statement, given, "populate_existing"):
             return run_and_mark_filtered(session, run, statement, given)
-        reloading, filters = statement.execution_options(populate_existing=True), internals.find_filters(statement)
-        with internals.save_loaded_objects(session, filters) as saved:
-            result = run(reloading, execution_options={**given, "prebuffer_rows": True})
+        reloading, filters = statement.execution_options(populate_existing=True), loaded_objects.find_filters(statement)
+        if _streams(statement, given):  # its objects load later, so nothing can be put back
+            session.flush()
+            return run(reloading)
+        with loaded_objects.save_loaded_objects(session, filters) as saved:
+            result = run(reloading, execution_options={**given, **_BUFFERED})
         stale = [(each, self._restore(each, filters)) for each in saved if each.is_reloaded]
         with session.no_autoflush:
             for each, names in stale:
                 self._reload(each, names)
         return result
 
-    def _reload(self, saved: internals.SavedObject, names: list[str]) -> None:
+    def _reload(self, saved: loaded_objects.SavedObject, names: list[str]) -> None:
         """Read the attributes ``names``, because asynchronous code cannot load them on access."""
         state = saved.state
         for each in state.mapper.relationships:
@@ -81,13 +92,13 @@ class LockedRows:
             self._session.refresh(saved.instance, rest)
         saved.restore_equal_collections()
         for name in saved.filtered:
-            internals.mark_filtered(state, name)
+            loaded_objects.mark_filtered(state, name)
 
-    def _restore(self, saved: internals.SavedObject, filters: set[Any]) -> list[str]:
+    def _restore(self, saved: loaded_objects.SavedObject, filters: set[Any]) -> list[str]:
         """Put back what the view must keep, and return the names of the attributes that must be read again."""
         state, before, now = saved.state, saved.values, saved.state.dict
-        loaded = [each for each in state.mapper.relationships if each.key in before]
-        filters = filters | {each for each in internals.find_filters(state) if isinstance(each, orm.Mapper)}
+        loaded = loaded_objects.list_loaded_relationships(state, before)
+        filters = filters | {each for each in loaded_objects.find_filters(state) if isinstance(each, orm.Mapper)}
         saved.filtered |= {each.key for each in loaded if filters & {each, each.mapper}}
         kept = [
             each.key
@@ -103,5 +114,5 @@ class LockedRows:
         for each in loaded:
             if each.lazy in ("noload", None) and not now.get(each.key):  # the query has emptied it without reading it
                 now.pop(each.key, None)
-        saved.restore(kept)
+        saved.restore(kept, filters)
         return [each.key for each in (*loaded, *state.mapper.column_attrs) if each.key in before.keys() - now.keys()]

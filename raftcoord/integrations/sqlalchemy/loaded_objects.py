@@ -1,0 +1,162 @@
+"""Saves and restores the attributes of loaded objects, and tracks which relationships a query has filtered.
+
+Like internals.py, this file uses SQLAlchemy's private names. A ``state`` is an object's ``InstanceState``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+from weakref import WeakValueDictionary
+
+from sqlalchemy import orm
+from sqlalchemy.ext.mutable import Mutable
+
+_filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
+"""Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
+
+
+class SavedObject:
+    """An object's attributes and unflushed changes before a query with ``populate_existing``."""
+
+    def __init__(self, state: Any) -> None:
+        self.state, self.instance, self.values = state, state.obj(), dict(state.dict)
+        self._query_id = state.runid
+        self._changes, self._backrefs = dict(state.committed_state), dict(state._pending_mutations)
+        collections = (each.key for each in state.mapper.relationships if each.uselist and each.key in self.values)
+        self._adapters = {name: getattr(self.values[name], "_sa_adapter", None) for name in collections}
+        self.filtered = set(find_filtered_collections(state))
+        self.filtered |= {name for name in self.values if _filtered.get((id(state), name)) is state}
+
+    @property
+    def is_reloaded(self) -> bool:
+        """Whether a query has overwritten the object since it was saved."""
+        return bool(self.state.runid != self._query_id)
+
+    def restore(self, names: list[str], filters: set[Any]) -> None:
+        """Put back the unflushed changes, the attributes ``names`` and the expressions that are not in ``filters``."""
+        state, mapper = self.state, self.state.mapper
+        columns = set(mapper.column_attrs) - filters
+        expressions = (each.key for each in columns if ("query_expression", True) in each.strategy_key)
+        names = [*names, *(name for name in expressions if name in self.values and state.dict.get(name) is None)]
+        for name, value in self.values.items():
+            if isinstance(value, Mutable) and value == state.dict.get(name):  # the view may still change it in place
+                names.append(name)
+        names += [each.key for each in mapper.composites if any(part.key in self._changes for part in each.props)]
+        if self._changes:  # their UPDATE must still compare the version that was read
+            names += [name for name in self.values if mapper.columns.get(name, ...) is mapper.version_id_col]
+            orm.attributes.flag_dirty(self.instance)
+            state.committed_state.update(self._changes)
+            state._pending_mutations.update(self._backrefs)
+        self._put_back([*names, *self._changes])
+
+    def restore_equal_collections(self) -> None:
+        """Put back the collections whose members are unchanged, because the view may still refer to them."""
+        for name, adapter in self._adapters.items():
+            if adapter is None or name not in self.state.dict:
+                continue
+            is_same = list(map(id, adapter)) == list(map(id, list_members(self.state, name)))
+            if is_same and self.values[name] == self.state.dict[name]:  # a dictionary's keys can change too
+                self._put_back([name])
+
+    def _put_back(self, names: list[str]) -> None:
+        state = self.state
+        for name in names:
+            state.dict.pop(name, None)
+            if name in self.values:
+                state.dict[name] = self.values[name]
+            if (adapter := self._adapters.get(name)) is not None:
+                self.values[name]._sa_adapter, adapter.invalidated = adapter, False
+
+
+@contextmanager
+def save_loaded_objects(session: orm.Session, filters: set[Any]) -> Iterator[Iterable[SavedObject]]:
+    """Save each object just before a query of the block can overwrite it. Saving all would slow down loops.
+
+    This also marks the collections that the query loads with ``filters``, which come from ``find_filters``.
+    """
+    objects: Any = session.identity_map
+    saved: dict[Any, SavedObject | None] = {}
+    original, is_nested = objects.get, "get" in vars(objects)
+
+    def get(key: Any, default: Any = None) -> Any:
+        found = original(key)
+        if key not in saved:
+            saved[key] = None if found is None else SavedObject(orm.attributes.instance_state(found))
+        return default if found is None else found
+
+    objects.get, result = get, list[SavedObject]()
+    try:
+        yield result
+        result.extend(filter(None, saved.values()))
+        for instance in (each for each in map(original, saved if filters else ()) if each is not None):
+            state: Any = orm.attributes.instance_state(instance)
+            before = getattr(saved[state.key], "values", {})
+            for each in list_loaded_relationships(state, state.dict):
+                if filters & {each, each.mapper} and state.dict[each.key] is not before.get(each.key, ...):
+                    mark_filtered(state, each.key)
+    finally:
+        objects.get = original
+        if not is_nested:
+            del objects.get
+
+
+def mark_filtered(state: Any, name: str) -> None:
+    """Record that the current value of the relationship ``name`` comes from a query with a filter."""
+    if name in state.dict:
+        _filtered[id(state), name] = state.dict[name] if state.mapper.relationships[name].uselist else state
+
+
+def find_filtered_collections(state: Any) -> Iterator[str]:
+    """Yield the names of an object's filtered collections.
+
+    A query before ``adopt`` has left no mark. It shows in the options, or in members that it loaded with their owner.
+    """
+    loads: Any = [each for option in state.load_options for each in getattr(option, "context", [option])]
+    loads = [each for each in loads if getattr(each, "strategy", None) and "eager_from_alias" not in each.local_opts]
+    paths = [(getattr(each.path, "path", each.path), each) for each in loads]
+    joins_all = any(isinstance(path[-1], str) and ("lazy", "joined") in load.strategy for path, load in paths)
+    for each in list_loaded_relationships(state, state.dict):
+        if not each.uselist:
+            continue
+        if _filtered.get((id(state), each.key)) is state.dict[each.key] or each.mapper in find_filters(state):
+            yield each.key
+        elif own := [load for path, load in paths if each in path[-2:]]:
+            if any(load._extra_criteria for load in own):
+                yield each.key
+        else:
+            members = map(orm.attributes.instance_state, list_members(state, each.key))
+            is_joined = any(one.runid == state.runid and each in one.load_path.path[-2:] for one in members)
+            if is_joined and not joins_all and each.lazy not in ("joined", False):
+                yield each.key
+
+
+def list_members(state: Any, name: str) -> list[Any]:
+    """Return the objects in the loaded collection ``name``, which can be a list, set or dictionary."""
+    return [each for each in getattr(state.dict[name], "_sa_adapter", ()) if each is not None]
+
+
+def list_loaded_relationships(state: Any, values: Mapping[str, Any]) -> list[Any]:
+    """Return the relationships in ``values``. Omit dynamic and write-only ones, which store no members."""
+    return [
+        each for each in state.mapper.relationships if each.key in values and each.lazy not in ("dynamic", "write_only")
+    ]
+
+
+def find_filters(source: Any) -> set[Any]:
+    """Return the attributes and mappers that loader options give their own SQL.
+
+    Attributes come from ``contains_eager``, ``and_`` and ``with_expression``, mappers from ``with_loader_criteria``.
+    ``source`` is a statement, or the state of an object. A state has the filters that a refresh applies again.
+    """
+    is_state = isinstance(source, orm.InstanceState)
+    options = source.load_options if is_state else getattr(source, "_with_options", ())
+    loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
+    if is_state:
+        loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)
+    paths = (each.path.path for each in loads if "eager_from_alias" in each.local_opts or each._extra_criteria)
+    mappers = {
+        each for option in options if isinstance(option, orm.LoaderCriteriaOption) for each in option._all_mappers()
+    }
+    return mappers | {each for path in paths for each in path[-2:] if isinstance(each, orm.MapperProperty)}
