@@ -155,7 +155,8 @@ def find_filters(source: Any) -> set[Any]:
     loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
     if is_state:
         loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)
-    paths = (each.path.path for each in loads if "eager_from_alias" in each.local_opts or each._extra_criteria)
+    keys = {"eager_from_alias", "expression"}  # SQLAlchemy 2.0.0 uses the second
+    paths = (each.path.path for each in loads if keys.intersection(each.local_opts) or each._extra_criteria)
     mappers = {
         each for option in options if isinstance(option, orm.LoaderCriteriaOption) for each in option._all_mappers()
     }
