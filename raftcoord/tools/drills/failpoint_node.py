@@ -46,12 +46,14 @@ class Failpoints:
         self._pending_votes: dict[TxId, set[str]] = {}
         """Branches that have not yet voted yes, for each transaction started since the settings were loaded."""
         self._decided: TxId | None = None
+        self._committed: set[TxId] = set()
         self._has_sent = False
         """Whether a message was sent to a participant in this event loop iteration."""
 
     def reload(self) -> None:
         """Reload the settings file."""
         self._pending_votes.clear()
+        self._committed.clear()
         self._config = read_failpoints(self._directory, self._name)
 
     def wall_ms(self, real_ms: int) -> int:
@@ -76,11 +78,12 @@ class Failpoints:
                     self._on_point(NodeCrashPoint.VOTED, txid)
             case Decided(txid, State.COMMITTED):
                 self._decided = txid
+                self._committed.add(txid)
                 self._on_point(NodeCrashPoint.DECIDED, txid)
             case Delivering(txid) if txid == self._decided and not self._has_sent and point is NodeCrashPoint.REPLIED:
                 # The next loop iteration writes the reply, runs this callback, and only then delivers the outcome.
                 asyncio.get_running_loop().call_soon(self._on_point, point, txid)
-            case Acknowledged(txid) if txid in self._pending_votes:
+            case Acknowledged(txid) if txid in self._committed:
                 self._on_point(NodeCrashPoint.ACKNOWLEDGED, txid)
         if isinstance(event, Asking | Delivering) and not self._has_sent:
             self._has_sent = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -87,6 +88,17 @@ def test_node_dies_at_configured_point(
         return 0
 
     assert asyncio.run(scenario()) == seen
+    assert read_claim(tmp_path) == CrashPointHit("n1", ONE)
+
+
+def test_acknowledged_abort_does_not_count_as_a_commit(
+    rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path
+) -> None:
+    rig = rigged(FailpointConfig(NodeCrashPoint.ACKNOWLEDGED))
+    with suppress(Killed):
+        for txid, state in ((OTHER, State.ABORTED), (ONE, State.COMMITTED)):
+            for event in (Submitting(txid, ("a", "b")), Decided(txid, state), Acknowledged(txid, "a")):
+                rig(event)
     assert read_claim(tmp_path) == CrashPointHit("n1", ONE)
 
 
