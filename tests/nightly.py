@@ -323,8 +323,9 @@ def tests(night: Night) -> None:
 
 
 def previous(night: Night) -> None:
-    """The previous release's own tests of the public API pass with this code."""
+    """The previous release's own tests of the public API pass with this code, and so do the older pairs."""
     night.tests("tests of the previous release", module="tests.releases.previous_suite")
+    night.tests("older pairs", "-m", "", "tests/releases/from_0_6", RAFTCOORD_OLDER_PAIRS="1")
 
 
 def lowest(night: Night) -> None:
@@ -348,7 +349,7 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "databases": (databases, 60),
     "fuzzing": (fuzzing, 45),
     "tests": (tests, 55),
-    "previous": (previous, 10),
+    "previous": (previous, 20),
     "lowest": (lowest, 20),
     "newest": (newest, 20),
     "silence": (silence, 8),

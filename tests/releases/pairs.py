@@ -6,6 +6,9 @@ one behaves the same on both releases. docs/internals/testing.md has an example.
 A program is a plain or asynchronous function at the top level of a module, which imports only names that both releases
 have. It runs in a new process and an empty directory. Its arguments and result are JSON values, and an exception
 becomes "raises NAME". Each database server among the arguments is replaced by the URL of a new ``Bank``.
+
+The results of a released commit cannot change. A pair for a release before LATEST therefore checks only this release's
+result, unless RAFTCOORD_OLDER_PAIRS=1 is set, as in ``scripts/nightly previous``.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from typing import Any, Final
 
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
-from tests.releases.sources import ROOT, unpack
+from tests.releases.sources import LATEST, ROOT, unpack
 
 _RUNNER: Final = """
 import asyncio, inspect, json, pathlib, pkgutil, sys, traceback
@@ -63,6 +66,8 @@ class Pair:
         return self._run(self._release if is_earlier else "", program, arguments)
 
     def _check(self, program: Callable[..., Any], arguments: tuple[Any, ...], expected: dict[str, Any]) -> None:
+        if self._release != LATEST and os.environ.get("RAFTCOORD_OLDER_PAIRS") != "1":
+            expected = {"": expected[""]}
         for release, result in sorted(expected.items()):  # this release first, because a missing commit skips the rest
             found = self._run(release, program, arguments)
             assert found == result, f"{program.__name__} gives {found!r} on {release or 'this release'}, not {result!r}"
