@@ -7,17 +7,20 @@ It only delays duplicates: the key's unique index still decides which one commit
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from hashlib import sha256
 from time import sleep
 from typing import Final
 
+from raftcoord._internal.log_once import warn_once
 from raftcoord._internal.user_code import start_in_thread
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.steps.states import RequestId
 from raftcoord.steps.store import Store
 from raftcoord.types import TxId
 
+_log: Final = logging.getLogger("raftcoord.steps")
 _RETRY_S: Final = 0.5
 
 
@@ -32,7 +35,13 @@ class KeyLease:
     def try_acquire(self) -> bool:
         """Return whether the wait for the lease is over. Raises SqlError or ConnectionLost."""
         self._is_pooled = self._store.is_pooled
-        self._is_ours = self._store.insert_lease(self._id, self._owner, self._due_ms)
+        try:
+            self._is_ours = self._store.insert_lease(self._id, self._owner, self._due_ms)
+        except SqlError as error:
+            if error.code not in self._store.database.statements.steps.denied:
+                raise
+            warn_once(_log, f"a duplicate may run a keyed function up to its first statement: {error}")
+            return True
         if self._is_ended:  # the caller was cancelled, and its release may have come first
             self._delete()
         return self._is_ours or self._is_ended

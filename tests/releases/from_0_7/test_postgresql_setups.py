@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -147,6 +148,7 @@ def test_program_without_nodes_needs_no_list_of_branches(pair: Pair, port: int) 
 
 
 def run_with_listener(port: int) -> int:
+    """Return the number of threads that still try to delete a lease."""
     import sqlalchemy as sa
 
     from raftcoord.integrations.sqlalchemy import Session, attach
@@ -161,8 +163,9 @@ def run_with_listener(port: int) -> int:
     ):
         revoke = sa.text("REVOKE INSERT, DELETE ON raftcoord.rc_attempts FROM CURRENT_USER")
         session.run(lambda own: own.execute(revoke).close(), key=os.urandom(8).hex())
-        return session.run(lambda _: 1, key=os.urandom(8).hex())
+        session.run(lambda _: None, key=os.urandom(8).hex())
+        return sum(each.name == "raftcoord call" for each in threading.enumerate())
 
 
 def test_key_needs_no_privilege_for_its_lease(pair: Pair, port: int) -> None:
-    pair.same(run_with_listener, port, result=1)
+    pair.same(run_with_listener, port, result=0)
