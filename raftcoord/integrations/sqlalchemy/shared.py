@@ -148,7 +148,9 @@ class SharedSession:
         if atomic.has_txid:  # a branch cannot be renamed
             self._roll_back_dependency_transaction()
 
-    def call_view(self, view: Callable[[], _T], is_failure: Callable[[_T], bool], *, commit_after_undo: bool) -> _T:
+    def call_view(
+        self, view: Callable[[], _T], is_failure: Callable[[_T], bool], *, commit_after_undo: bool = True
+    ) -> _T:
         """Inside ``run``, call a view that may roll back and continue. Flush, unless its response ``is_failure``.
 
         After a rollback, this raises ErrorResponse with the view's response.
