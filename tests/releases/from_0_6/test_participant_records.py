@@ -88,7 +88,8 @@ def take_over(url: str) -> list[str]:
 
 def test_each_release_finishes_branches_of_the_other(pair: Pair, tmp_path: Path, caplog: Any) -> None:
     url = f"sqlite:///{tmp_path}/stock.db"
-    pair.changed(take_over, url, now=[], before=["site"])  # this release runs first
+    assert pair.run(take_over, url, is_earlier=False) == []
+    assert pair.run(take_over, url, is_earlier=True) == ["site"]
     with caplog.at_level(logging.WARNING):
         assert take_over(url) == ["site"]
     assert "ObjectId in the payload Order" in caplog.text
