@@ -226,8 +226,9 @@ class DatabaseBacked(ManagedParticipant):
     def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
         """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed."""
         replies: Replies = []
-        until = monotonic() + GROUP_COMMIT_S
+        until = 0.0
         for request, state, text in self._begin_and_read(session, batch):
+            until = until or monotonic() + GROUP_COMMIT_S  # BEGIN may have waited for a lock
             try:
                 if isinstance(request, Prepare):
                     replies.append((request, self._handle_prepare(session, request, state, text)))

@@ -139,7 +139,7 @@ def _create_tables(session: DriverSession, *, closes: bool) -> None:
     try:
         write(session, *tables, *([grants.CLOSE_NEW_TABLES] if closes else []))
     except SqlError as error:
-        if error.code not in (_PERMISSION_DENIED, _UNDEFINED_OBJECT):
+        if not closes or error.code not in (_PERMISSION_DENIED, _UNDEFINED_OBJECT):
             raise
         write(session, *tables)  # without pg_roles or PL/pgSQL, open tables only cause a warning
 
@@ -341,12 +341,15 @@ class Records:
 
     def find(self, session: DriverSession, txid: TxId) -> tuple[BranchState, str]:
         """Like ``find_all``, for one branch outside a transaction. The txid's age is ignored."""
-        return self.find_all(session, [txid], 0, 0, _local_settings(session))[txid]
+        return self.find_all(session, [txid], 0, 0, None)[txid]
 
     def find_all(
-        self, session: DriverSession, txids: Sequence[TxId], now_ms: int, retention_ms: int, ahead: Sequence[str]
+        self, session: DriverSession, txids: Sequence[TxId], now_ms: int, retention_ms: int, ahead: Sequence[str] | None
     ) -> dict[TxId, tuple[BranchState, str]]:
-        """Return each branch's state, and its encoded payload and result. The text is "" unless it is prepared."""
+        """Return each branch's state, and its encoded payload and result. The text is "" unless it is prepared.
+
+        ``ahead`` is None outside a transaction.
+        """
         # Each txid has its own lookup, because outdated statistics turn an IN list into a scan. The subquery hides the
         # name from PostgreSQL, which would choose the wrong index for a name that its statistics lack.
         lookup = f"SELECT txid, state, payload FROM raftcoord_branches WHERE participant = (SELECT '{self._name}')"
@@ -355,7 +358,9 @@ class Records:
         else:
             queries = [f"{lookup} AND txid = '{txid}'" for txid in txids]
         queries.append(f"SELECT NULL, NULL, forgotten FROM raftcoord_participants WHERE {self._filter}")
-        rows = {row[0]: row for row in execute(session, *ahead, " UNION ALL ".join(queries), reads=True).rows}
+        sql = " UNION ALL ".join(queries)
+        result = _read(session, sql) if ahead is None else execute(session, *ahead, sql, reads=True)
+        rows = {row[0]: row for row in result.rows}
         forgotten = bytes.fromhex(rows[None][2] if None in rows else "")
         return {
             txid: (BranchState(row[1]), row[2])

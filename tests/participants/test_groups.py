@@ -12,10 +12,12 @@ import pytest
 
 from raftcoord._internal.env import wall_ms
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.postgresql import DATABASE
+from raftcoord.databases.programs import SqlError, Statement
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare, Request
+from raftcoord.participants.records import Records
 from raftcoord.types import TxId, Vote, VoteKind
 from tests.participants import seat_participant
 from tests.participants.seat_participant import Speaking, rows
@@ -181,6 +183,28 @@ def test_request_in_a_group_costs_two_round_trips(instances: list[Counter], sent
     sent.clear()
     serve(instances[0], *[Commit(each.txid) for each in group])
     assert len(sent) == 2 * len(group) + 2
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_wait_at_begin_does_not_end_a_group(
+    instances: list[Counter], sent: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.participants.database.monotonic", lambda: 1000.0 if sent else 1.0)
+    sent.clear()
+    assert serve(instances[0], prepare(1), prepare(2)) == [YES, YES]
+    assert sent.count("COMMIT") == 1
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pg8000"])
+def test_lookup_outside_a_group_has_the_lock_timeout(url: str, instances: list[Counter], driver: str) -> None:
+    (chosen,) = [each for each in DATABASE.drivers if each.name == driver]
+    with closing(chosen.session_class().connect(url)) as reader, closing(drivers.connect(url)) as blocker:
+        execute(reader, "SET statement_timeout = '4s'")
+        execute(blocker, "BEGIN", "LOCK raftcoord_branches")
+        with pytest.raises(SqlError) as raised:
+            Records("counter").find(reader, TxId.new())
+    assert raised.value.code == "55P03"  # lock_not_available
 
 
 def fill(name: str, count: int) -> str:
