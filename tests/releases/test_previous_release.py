@@ -35,7 +35,7 @@ for command in sys.argv[1:]:
     except SystemExit as error:
         assert not error.code, command
 """
-RELEASE_0_5, RELEASE_0_6 = (pytest.param(each, marks=pytest.mark.nightly) for each in ("c087821b", "35106629"))
+RELEASE_0_5, RELEASE_0_6 = "c087821b", "35106629"
 CALLS = [
     *(f"reserve {name}" for name in ("committed", "aborted", "commits", "aborts")),
     *("confirm committed", "cancel aborted", "confirm commits", "cancel aborts"),
@@ -138,6 +138,11 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
 
 @pytest.mark.slow("it starts a node, a service and a caller")
 @pytest.mark.parametrize(
+    "release",
+    [LATEST, *(pytest.param(each, marks=pytest.mark.nightly) for each in (RELEASE_0_6, RELEASE_0_5))],
+    indirect=True,
+)
+@pytest.mark.parametrize(
     "old",
     [
         "service",
@@ -166,6 +171,6 @@ def test_caller_and_service_commit_together(
         finally:
             process.kill()
         assert (orders.balance(), pg.balance()) == (101, 99)
-    is_0_5 = (service, release) == (previous, "c087821b")  # it reports the nested call as invalid
+    is_0_5 = (service, release) == (previous, RELEASE_0_5)  # it reports the nested call as invalid
     nested = "Aborted refused" if is_0_5 else "Aborted no-answer"
     assert results == ["rolled back", "Declined voted-no", "Aborted participant-failed", nested, "committed"]
