@@ -30,10 +30,17 @@ class Money:
     cents: int
 
 
+class Label(Base):
+    __tablename__ = "labels"
+    name = orm.mapped_column(sa.Text, primary_key=True)
+    item_cents = orm.mapped_column(sa.ForeignKey("items.cents"))
+
+
 class Item(Base):
     __tablename__ = "items"
     cents = orm.mapped_column(sa.Integer, primary_key=True)
     cart_id = orm.mapped_column(sa.ForeignKey("carts.id"))
+    labels = orm.relationship(Label)
 
 
 class Cart(Base):
@@ -49,8 +56,9 @@ class Cart(Base):
 
 CART = sa.select(Cart).filter_by(id=1)
 FILTERED = CART.join(Cart.items).where(Item.cents == 950).options(orm.contains_eager(Cart.items))
+EAGER = CART.options(orm.contains_eager(Cart.items))
 LOADS = [
-    pytest.param(FILTERED, 950, id="contains_eager"),
+    pytest.param(EAGER.outerjoin(Cart.items), 50951, id="unfiltered contains_eager"),
     pytest.param(CART.options(orm.selectinload(Cart.items.and_(Item.cents >= 950))), 50950, id="and_"),
     *(
         pytest.param(CART.options(load(Cart.items)), 50951, id=load.__name__)
@@ -62,6 +70,23 @@ LOADS += [  # as before adopt
     pytest.param(query.execution_options(unobserved=True), total, id=f"unobserved {name}")
     for (query, total), _, name in _CASES
 ]
+_ALIAS = orm.aliased(Item)
+_SUBQUERY = orm.aliased(Item, sa.select(Item).filter_by(cents=950).subquery())
+_JOINS = {
+    "where": (FILTERED, 950),
+    "on": (EAGER.join(Item, (Item.cart_id == Cart.id) & (Item.cents == 950)), 950),
+    "and_": (EAGER.join(Cart.items.and_(sa.func.abs(Item.cents) == 950)), 950),
+    "next table": (EAGER.join(Cart.items).join(Item.labels).where(Label.name == "sale"), 950),
+    "alias": (
+        CART.join(_ALIAS).where(_ALIAS.cents == 950).options(orm.contains_eager(Cart.items.of_type(_ALIAS))),
+        950,
+    ),
+    "subquery": (CART.join(_SUBQUERY).options(orm.contains_eager(Cart.items.of_type(_SUBQUERY))), 950),
+    "foreign key": (EAGER.where(Item.cart_id == Cart.id), 50951),
+    "exists": (EAGER.join(Cart.items).where(Cart.items.any(cents=950)), 50951),
+    "other alias": (EAGER.join(Cart.items).join(Cart.items.of_type(_ALIAS)).where(_ALIAS.cents == 950), 50951),
+}
+LOADS += [pytest.param(*each, id=f"contains_eager, {name}") for name, each in _JOINS.items()]
 ADD_ITEM = sa.insert(Item).values(cents=1, cart_id=1)
 Post = Callable[[Any, Callable[[Any], Any]], Any]
 
@@ -92,7 +117,8 @@ def post(shop: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Post]:
 
     with app.app_context():
         Base.metadata.create_all(engine := db.engine)
-        db.session.add_all([Cart(id=1, items=[Item(cents=950), Item(cents=50000)]), Cart(id=2)])
+        items = [Item(cents=950, labels=[Label(name="sale")]), Item(cents=50000)]
+        db.session.add_all([Cart(id=1, items=items), Cart(id=2)])
         db.session.commit()
         client = raft.client
     with client:
@@ -121,6 +147,40 @@ def test_retry_refreshes_only_unfiltered_collections(post: Post, query: Any, tot
         return sum(each.cents for each in g.cart.items)
 
     assert post(query, view) == total
+
+
+@pytest.mark.parametrize("retries", [False, True])
+@pytest.mark.parametrize(
+    ("query", "warns"),
+    [
+        pytest.param(FILTERED.execution_options(unobserved=True), True, id="unobserved"),
+        pytest.param(EAGER.join(Cart.items).where(sa.text("items.cents = 950")), True, id="text"),
+        pytest.param(CART.options(orm.joinedload(Cart.items)), False, id="joinedload"),
+    ],
+)
+def test_refresh_warns_if_it_may_have_lost_a_filter(
+    post: Post, query: Any, warns: bool, retries: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def view(session: Any) -> int:
+        if retries and "has_run" not in g:
+            g.has_run = True
+            session.execute(sa.text("DO $$ BEGIN RAISE serialization_failure; END $$"))
+        return sum(each.cents for each in g.cart.items) if retries else lock_and_sum(session)
+
+    assert post(query, view) == 50951
+    assert ("selectinload(Cart.items.and_(...))" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("option", ["yield_per", "stream_results"])
+@pytest.mark.parametrize("size", [None, 1])
+def test_streaming_lock_keeps_a_filter(post: Post, option: str, size: int | None) -> None:
+    def view(session: Any) -> list[Any]:
+        session.execute(sa.text("UPDATE carts SET cents = 5"))
+        query = sa.select(Cart).order_by(Cart.id.desc()).with_for_update().execution_options(**{option: 1})
+        carts = (cart for part in session.scalars(query).partitions(size) for cart in part)
+        return [[cart.credit.cents, sum(each.cents for each in cart.items)] for cart in carts]
+
+    assert post(FILTERED, view) == [[5, 0], [5, 950]]
 
 
 def test_filter_of_another_query_does_not_prevent_a_refresh(post: Post) -> None:

@@ -1,6 +1,6 @@
-"""Uses of SQLAlchemy's private or undocumented names. The others are in loaded_objects.py.
+"""Uses of SQLAlchemy's private or undocumented names. The others are in filters.py and loaded_objects.py.
 
-Check both files for each new release of SQLAlchemy.
+Check all three for each new release of SQLAlchemy.
 """
 
 from __future__ import annotations
@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from itertools import chain
 from typing import Any, cast
 
-from sqlalchemy import Select, TextClause, column, orm
+from sqlalchemy import ChunkedIteratorResult, Select, TextClause, column, orm
 from sqlalchemy.engine import Connection, Engine, Transaction
 from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
@@ -42,6 +43,22 @@ def intercept_loads(kind: Any, on_execute: Callable[..., Any], before_get: Calla
         return super(kind, session)._get_impl(entity, *args, **options)
 
     kind._execute_internal, kind._get_impl = execute, get
+
+
+def wrap_chunks(result: Any, around: Callable[[], AbstractContextManager[object]]) -> None:
+    """Make an unread result load each chunk of its objects inside ``around()``. Other values are left unchanged."""
+
+    def load(size: int | None) -> Iterator[Any]:
+        chunks = iter(original(size))
+        while True:
+            with around():
+                rows = next(chunks, None)
+            if rows is None:
+                return
+            yield rows
+
+    if isinstance(result, ChunkedIteratorResult):
+        original, result.chunks, result.iterator = result.chunks, load, chain.from_iterable(load(result._yield_per))
 
 
 def keep_listener_order(kind: Any, subclass: type) -> None:

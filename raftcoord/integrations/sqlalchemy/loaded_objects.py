@@ -13,6 +13,8 @@ from weakref import WeakValueDictionary
 from sqlalchemy import orm
 from sqlalchemy.ext.mutable import Mutable
 
+from raftcoord.integrations.sqlalchemy.filters import find_filters
+
 _filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
 """Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
 
@@ -111,25 +113,35 @@ def mark_filtered(state: Any, name: str) -> None:
 def find_filtered_collections(state: Any) -> Iterator[str]:
     """Yield the names of an object's filtered collections.
 
-    A query before ``adopt`` has left no mark. It shows in the options, or in members that it loaded with their owner.
+    A query before ``adopt`` has left no mark, but its ``and_`` and ``with_loader_criteria`` show in the options.
     """
-    loads: Any = [each for option in state.load_options for each in getattr(option, "context", [option])]
-    loads = [each for each in loads if getattr(each, "strategy", None) and "eager_from_alias" not in each.local_opts]
-    paths = [(getattr(each.path, "path", each.path), each) for each in loads]
-    joins_all = any(isinstance(path[-1], str) and ("lazy", "joined") in load.strategy for path, load in paths)
+    filters = find_filters(state)
     for each in list_loaded_relationships(state, state.dict):
-        if not each.uselist:
-            continue
-        if _filtered.get((id(state), each.key)) is state.dict[each.key] or each.mapper in find_filters(state):
+        if each.uselist and (
+            _filtered.get((id(state), each.key)) is state.dict[each.key]
+            or each.mapper in filters
+            or any(load._extra_criteria for load in _list_loads(state, each))
+        ):
             yield each.key
-        elif own := [load for path, load in paths if each in path[-2:]]:
-            if any(load._extra_criteria for load in own):
-                yield each.key
-        else:
-            members = map(orm.attributes.instance_state, list_members(state, each.key))
-            is_joined = any(one.runid == state.runid and each in one.load_path.path[-2:] for one in members)
-            if is_joined and not joins_all and each.lazy not in ("joined", False):
-                yield each.key
+
+
+def guess_joined_collections(state: Any) -> dict[str, list[Any]]:
+    """Return the members of the collections that ``contains_eager`` seems to have loaded. It leaves no option."""
+    return {
+        each.key: list_members(state, each.key)
+        for each in list_loaded_relationships(state, state.dict)
+        if each.lazy not in ("joined", False) and not _list_loads(state, each)
+        if any(
+            one.runid == state.runid and each in one.load_path.path[-2:]
+            for one in map(orm.attributes.instance_state, list_members(state, each.key))
+        )
+    }
+
+
+def _list_loads(state: Any, relationship: Any) -> list[Any]:
+    loads: Any = (each for option in state.load_options for each in getattr(option, "context", [option]))
+    loads = (each for each in loads if getattr(each, "strategy", None) and "eager_from_alias" not in each.local_opts)
+    return [each for each in loads if relationship in getattr(each.path, "path", each.path)[-2:]]
 
 
 def list_members(state: Any, name: str) -> list[Any]:
@@ -142,22 +154,3 @@ def list_loaded_relationships(state: Any, values: Mapping[str, Any]) -> list[Any
     return [
         each for each in state.mapper.relationships if each.key in values and each.lazy not in ("dynamic", "write_only")
     ]
-
-
-def find_filters(source: Any) -> set[Any]:
-    """Return the attributes and mappers that loader options give their own SQL.
-
-    Attributes come from ``contains_eager``, ``and_`` and ``with_expression``, mappers from ``with_loader_criteria``.
-    ``source`` is a statement, or the state of an object. A state has the filters that a refresh applies again.
-    """
-    is_state = isinstance(source, orm.InstanceState)
-    options = source.load_options if is_state else getattr(source, "_with_options", ())
-    loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
-    if is_state:
-        loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)
-    keys = {"eager_from_alias", "expression"}  # SQLAlchemy 2.0.0 uses the second
-    paths = (each.path.path for each in loads if keys.intersection(each.local_opts) or each._extra_criteria)
-    mappers = {
-        each for option in options if isinstance(option, orm.LoaderCriteriaOption) for each in option._all_mappers()
-    }
-    return mappers | {each for path in paths for each in path[-2:] if isinstance(each, orm.MapperProperty)}

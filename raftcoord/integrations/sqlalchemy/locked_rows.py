@@ -2,21 +2,30 @@
 
 SQLAlchemy's ``populate_existing`` does that, but it also discards relationships and unflushed changes, so they are read
 again or put back. A filtered collection cannot be read again, because only its own query has the filter.
+
+Released programs rely on the refresh. If a login's ``contains_eager`` shows no filter, its collection is therefore read
+again, with a warning if it gains members.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import orm
 from sqlalchemy.exc import InvalidRequestError
 
+from raftcoord._internal.log_once import warn_once
 from raftcoord.integrations.sqlalchemy import internals, loaded_objects
+from raftcoord.integrations.sqlalchemy.filters import find_filters
 
 if TYPE_CHECKING:
     from raftcoord.integrations.sqlalchemy.session import Session
+
+_log: Final = logging.getLogger("raftcoord.http")
 
 _BUFFERED: Final = {"prebuffer_rows": True, "stream_results": False, "yield_per": None}
 """Options that load all objects at once. With an engine's server-side cursor, ``fetchmany`` would repeat them."""
@@ -28,8 +37,9 @@ def _streams(statement: Any, given: Mapping[str, Any]) -> bool:
 
 def run_and_mark_filtered(session: Session, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
     """Return the result of ``run(statement)``, and mark the collections that it filters, unless it streams."""
-    filters = loaded_objects.find_filters(statement) if getattr(statement, "is_select", False) else set()
-    if not session._atomic.reloads_locked_rows:  # outside a view, buffer as few results as possible
+    is_view = session._atomic.reloads_locked_rows
+    filters = find_filters(statement, checks_joins=not is_view) if getattr(statement, "is_select", False) else set()
+    if not is_view:  # buffer as few results as possible
         filters = {each for each in filters if getattr(each, "uselist", False)}
     if not filters or _streams(statement, given):
         return run(statement)
@@ -48,6 +58,13 @@ class LockedRows:
             for name in loaded_objects.find_filtered_collections(state)
         }
         """The members of the collections that the login has filtered."""
+        self._joined = {
+            (state, name): members
+            for state in session.identity_map.all_states()
+            for name, members in loaded_objects.guess_joined_collections(state).items()
+            if (state, name) not in self._filtered
+        }
+        """The members of the login's collections that may have an unknown filter."""
         self._always_flushes = not session.autoflush  # released programs may rely on this flush
 
     def restore_filtered(self) -> None:
@@ -55,12 +72,21 @@ class LockedRows:
         for (state, name), members in self._filtered.items():
             if (owner := state.obj()) is not None:
                 relationship = state.mapper.relationships[name]
-                if name not in state.dict or not loaded_objects.find_filters(state) & {
-                    relationship,
-                    relationship.mapper,
-                }:
+                if name not in state.dict or not find_filters(state) & {relationship, relationship.mapper}:
                     orm.attributes.set_committed_value(owner, name, members)
                 loaded_objects.mark_filtered(state, name)
+        for state, name in list(self._joined):
+            self._warn_if_filter_may_be_lost(state, name)
+
+    def _warn_if_filter_may_be_lost(self, state: Any, name: str) -> None:
+        before = self._joined.pop((state, name), None)
+        if before and (name not in state.dict or len(loaded_objects.list_members(state, name)) > len(before)):
+            collection = state.mapper.relationships[name]
+            warn_once(
+                _log,
+                f"a lock or retry reloads all members of {collection}. If the login has filtered them with "
+                f"contains_eager, that filter is lost; use selectinload({collection}.and_(...)) instead",
+            )
 
     def execute(self, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
         """Return the result of ``run(statement)`` with the execution options ``given``."""
@@ -69,10 +95,13 @@ class LockedRows:
             session.flush()
         if internals.get_load_option(statement, given, "populate_existing"):
             return run_and_mark_filtered(session, run, statement, given)
-        reloading, filters = statement.execution_options(populate_existing=True), loaded_objects.find_filters(statement)
-        if _streams(statement, given):  # its objects load later, so nothing can be put back
+        reloading, filters = statement.execution_options(populate_existing=True), find_filters(statement)
+        if _streams(statement, given):
             session.flush()
-            return run(reloading)
+            with self._restoring(filters):  # scalar() and AsyncSession.execute() load the objects at once
+                result = run(reloading)
+            internals.wrap_chunks(result, partial(self._restoring, filters))
+            return result
         with loaded_objects.save_loaded_objects(session, filters) as saved:
             result = run(reloading, execution_options={**given, **_BUFFERED})
         stale = [(each, self._restore(each, filters)) for each in saved if each.is_reloaded]
@@ -80,6 +109,16 @@ class LockedRows:
             for each, names in stale:
                 self._reload(each, names)
         return result
+
+    @contextmanager
+    def _restoring(self, filters: set[Any]) -> Iterator[None]:
+        """Put back what the view must keep, but read nothing, because an open cursor may occupy the connection."""
+        with loaded_objects.save_loaded_objects(self._session, filters) as saved:
+            yield
+        for each in saved:
+            if each.is_reloaded:
+                for name in self._restore(each, filters):
+                    self._warn_if_filter_may_be_lost(each.state, name)
 
     def _reload(self, saved: loaded_objects.SavedObject, names: list[str]) -> None:
         """Read the attributes ``names``, because asynchronous code cannot load them on access."""
@@ -91,6 +130,8 @@ class LockedRows:
         if rest := [name for name in names if name not in state.dict]:
             self._session.refresh(saved.instance, rest)
         saved.restore_equal_collections()
+        for name in saved.values:
+            self._warn_if_filter_may_be_lost(state, name)
         for name in saved.filtered:
             loaded_objects.mark_filtered(state, name)
 
@@ -98,7 +139,7 @@ class LockedRows:
         """Put back what the view must keep, and return the names of the attributes that must be read again."""
         state, before, now = saved.state, saved.values, saved.state.dict
         loaded = loaded_objects.list_loaded_relationships(state, before)
-        filters = filters | {each for each in loaded_objects.find_filters(state) if isinstance(each, orm.Mapper)}
+        filters = filters | {each for each in find_filters(state) if isinstance(each, orm.Mapper)}
         saved.filtered |= {each.key for each in loaded if filters & {each, each.mapper}}
         kept = [
             each.key

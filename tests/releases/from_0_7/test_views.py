@@ -10,7 +10,7 @@ from tests.releases.from_0_7.view_programs import lock_carts, run_all
 from tests.releases.pairs import Pair
 
 ONCE = [201, "credit", "report"]
-REFRESHED = {"all/cart": 50951, "cart/cart": 50951}
+REFRESHED = {"all/cart": 50951, "cart/cart": 50951, "unfiltered/cart": 50951}
 FILTERED = ["cart/joined", "joined/cart", "criteria/cart"]
 SAME = {
     **REFRESHED,

@@ -37,6 +37,7 @@ CART = sa.select(Cart).filter_by(id=1)
 LOADS = {
     "cart": CART,
     "all": CART.options(orm.selectinload(Cart.items)),
+    "unfiltered": CART.outerjoin(Cart.items).options(orm.contains_eager(Cart.items)),
     "joined": CART.join(Cart.items).where(Item.cents == 950).options(orm.contains_eager(Cart.items)),
     "criteria": CART.options(orm.selectinload(Cart.items.and_(Item.cents == 950))),
 }
