@@ -58,6 +58,7 @@ CART = sa.select(Cart).filter_by(id=1)
 FILTERED = CART.join(Cart.items).where(Item.cents == 950).options(orm.contains_eager(Cart.items))
 EAGER = CART.options(orm.contains_eager(Cart.items))
 LOADS = [
+    pytest.param(FILTERED, 950, id="contains_eager"),
     pytest.param(EAGER.outerjoin(Cart.items), 50951, id="unfiltered contains_eager"),
     pytest.param(CART.options(orm.selectinload(Cart.items.and_(Item.cents >= 950))), 50950, id="and_"),
     *(
@@ -65,15 +66,14 @@ LOADS = [
         for load in (orm.lazyload, orm.joinedload, orm.selectinload)
     ),
 ]
-_CASES: Any = list(LOADS)
+_CASES: Any = LOADS[1:]
 LOADS += [  # as before adopt
     pytest.param(query.execution_options(unobserved=True), total, id=f"unobserved {name}")
     for (query, total), _, name in _CASES
 ]
-_ALIAS = orm.aliased(Item)
+_ALIAS, _ALL = orm.aliased(Item), orm.aliased(Item, sa.select(Item).subquery())
 _SUBQUERY = orm.aliased(Item, sa.select(Item).filter_by(cents=950).subquery())
 _JOINS = {
-    "where": (FILTERED, 950),
     "on": (EAGER.join(Item, (Item.cart_id == Cart.id) & (Item.cents == 950)), 950),
     "and_": (EAGER.join(Cart.items.and_(sa.func.abs(Item.cents) == 950)), 950),
     "next table": (EAGER.join(Cart.items).join(Item.labels).where(Label.name == "sale"), 950),
@@ -82,11 +82,17 @@ _JOINS = {
         950,
     ),
     "subquery": (CART.join(_SUBQUERY).options(orm.contains_eager(Cart.items.of_type(_SUBQUERY))), 950),
+    "next class": (EAGER.join(Item).join(Label).where(Label.name == "sale"), 950),
+    "next on": (EAGER.join(Item).join(Label, Label.item_cents == Item.cents).where(Label.name == "sale"), 950),
+    "any": (EAGER.join(Cart.items).where(Item.labels.any()), 950),
+    "outer on": (EAGER.join(Cart.items).outerjoin(Label, Label.item_cents == Item.cents), 50951),
+    "outer and_": (EAGER.join(Cart.items).outerjoin(Item.labels.and_(Label.name == "sale")), 50951),
+    "reversed": (EAGER.select_from(Item).join(Cart).where(Cart.credit == Money(0)), 50951),
+    "whole subquery": (CART.join(_ALL).options(orm.contains_eager(Cart.items.of_type(_ALL))), 50951),
     "foreign key": (EAGER.where(Item.cart_id == Cart.id), 50951),
     "exists": (EAGER.join(Cart.items).where(Cart.items.any(cents=950)), 50951),
     "other alias": (EAGER.join(Cart.items).join(Cart.items.of_type(_ALIAS)).where(_ALIAS.cents == 950), 50951),
 }
-LOADS += [pytest.param(*each, id=f"contains_eager, {name}") for name, each in _JOINS.items()]
 ADD_ITEM = sa.insert(Item).values(cents=1, cart_id=1)
 Post = Callable[[Any, Callable[[Any], Any]], Any]
 
@@ -131,7 +137,9 @@ def lock_and_sum(session: Any) -> int:
     return sum(each.cents for each in g.cart.items)
 
 
-@pytest.mark.parametrize(("query", "total"), LOADS)
+@pytest.mark.parametrize(
+    ("query", "total"), [*LOADS, *(pytest.param(*each, id=f"join {name}") for name, each in _JOINS.items())]
+)
 def test_lock_refreshes_only_unfiltered_collections(post: Post, query: Any, total: int) -> None:
     assert post(query, lock_and_sum) == total
 

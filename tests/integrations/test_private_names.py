@@ -17,8 +17,8 @@ from sqlalchemy import orm
 from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
 
 from raftcoord.fastapi import internals as of_fastapi
+from raftcoord.integrations.sqlalchemy import filters, loaded_objects
 from raftcoord.integrations.sqlalchemy import internals as of_sqlalchemy
-from raftcoord.integrations.sqlalchemy import loaded_objects
 from tests.differential.sqlalchemy_programs import Author
 from tests.steps.engines import Account, web_client
 
@@ -27,7 +27,10 @@ SQLALCHEMY = {
     "SessionTransaction": "_connections _connection_for_bind _new _dirty _deleted _prepare_impl _state "
     "_transaction_is_active",
     "Connection": "_transaction _handle_dbapi_exception _is_autocommit_isolation",
-    "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state _with_options",
+    "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state _with_options "
+    "_where_criteria _setup_joins _has_row_limiting_clause _distinct _correlate_except",
+    "attribute": "_of_type",
+    "Result": "_yield_per chunks iterator",
     "options": "_sa_orm_load_options",
     "load": "_extra_criteria",
     "criteria": "_all_mappers",
@@ -69,6 +72,8 @@ def test_sqlalchemy_has_its_private_names() -> None:
             SessionTransaction=transaction,
             Connection=session.connection(),
             Select=selects[0].statement,
+            attribute=Author.books,
+            Result=session.execute(sqlalchemy.select(Account), execution_options={"prebuffer_rows": True}),
             options=SimpleNamespace(**selects[0].local_execution_options),
             load=orm.Load(Author).lazyload(Author.books).context[0],
             criteria=orm.LoaderCriteriaOption,
@@ -104,7 +109,9 @@ async def test_fastapi_has_its_private_names() -> None:
     assert of_fastapi.response_class_of(route) is JSONResponse
 
 
-@pytest.mark.parametrize(("modules", "names"), [([of_sqlalchemy, loaded_objects], SQLALCHEMY), ([of_fastapi], FASTAPI)])
+@pytest.mark.parametrize(
+    ("modules", "names"), [([of_sqlalchemy, filters, loaded_objects], SQLALCHEMY), ([of_fastapi], FASTAPI)]
+)
 def test_private_names_are_listed_and_used_in_their_files(modules: list[ModuleType], names: dict[str, str]) -> None:
     def used_in(path: Path) -> set[str]:
         return set(re.findall(r'(?<!self)[."](_(?!internal)[a-z]\w*)', path.read_text()))
