@@ -8,7 +8,8 @@ It only delays duplicates: the key's unique index still decides which one commit
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import os
+import threading
 from hashlib import sha256
 from time import sleep
 from typing import Final
@@ -30,15 +31,28 @@ class KeyLease:
     def __init__(self, store: Store, request: RequestId, txid: TxId, timeout: float) -> None:
         self._store, self._owner, self._due_ms = store, str(txid), store.now_ms() + round(timeout * 1000)
         self._id = sha256("\n".join(request).encode()).hexdigest()[:32]
-        self._is_pooled = self._is_ours = self._is_ended = False
+        self._is_pooled = self._is_ours = self._is_ended = self._has_tried = False
 
     def try_acquire(self) -> bool:
-        """Return whether the wait for the lease is over. Raises SqlError or ConnectionLost."""
+        """Return whether the wait for the lease is over. Raises SqlError or ConnectionLost.
+
+        After their first try, duplicates poll one at a time, so that they do not occupy a connection each.
+        """
+        if not self._has_tried:
+            self._has_tried = True
+            return self._insert()
+        lock = self._store.poll_locks.setdefault(os.getpid(), threading.Lock())
+        if lock.locked():
+            return self._is_ended
+        with lock:
+            return self._insert()
+
+    def _insert(self) -> bool:
         self._is_pooled = self._store.is_pooled
         try:
             self._is_ours = self._store.insert_lease(self._id, self._owner, self._due_ms)
         except SqlError as error:
-            if error.code not in self._store.database.statements.steps.denied:
+            if not self._is_denied(error):
                 raise
             warn_once(_log, f"a duplicate may run a keyed function up to its first statement: {error}")
             return True
@@ -62,7 +76,12 @@ class KeyLease:
             sleep(_RETRY_S)
 
     def _try_delete(self) -> bool:
-        with suppress(SqlError, ConnectionLost):
+        """Delete the row, and return False if that should be tried again."""
+        try:
             self._store.delete_lease(self._id, self._owner)
-            return True
-        return False
+        except (SqlError, ConnectionLost) as error:
+            return self._is_denied(error)
+        return True
+
+    def _is_denied(self, error: Exception) -> bool:
+        return isinstance(error, SqlError) and error.code in self._store.database.statements.steps.denied

@@ -13,11 +13,14 @@ import pytest
 from sqlalchemy import NullPool, create_engine, event, text
 
 from raftcoord import Client, LocalProtocolError, RequestInProgress
+from raftcoord.client.txn.integration import services_of
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.steps.key_lease import KeyLease
 from raftcoord.steps.request import KeyOptions
+from raftcoord.steps.states import RequestId
 from raftcoord.steps.store import Store
+from raftcoord.types import TxId
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.pooler import SESSIONS, Pooler
 from tests.services.orm import Services, services, spend, started
@@ -168,6 +171,25 @@ def test_busy_file_is_not_mistaken_for_a_duplicate(
         monkeypatch.setattr(Store, "wait_for_key", probe_and_unlock)
         writer.execute(SPEND)
         assert session._run(lambda: "done", 1, KeyOptions(uuid4().hex), None) == "done"  # as an HTTP request
+
+
+def test_duplicates_poll_one_at_a_time(sessions: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each concurrent poll would need a connection outside the engine's pool."""
+
+    def poll_during_poll(*args: Any) -> bool:
+        polls.append(args)
+        assert len(polls) > 1 or not third.try_acquire()
+        return insert(*args)
+
+    store, key = services_of(sessions.kw["client"]).settings.home.open(), RequestId(uuid4().hex, "")
+    first, second, third = leases = [KeyLease(store, key, TxId.new(), 60) for _ in range(3)]
+    assert [each.try_acquire() for each in leases] == [True, False, False]
+    insert, polls = store.insert_lease, list[Any]()
+    monkeypatch.setattr(store, "insert_lease", poll_during_poll)
+    assert (second.try_acquire(), len(polls)) == (False, 1)
+    first.release()
+    assert third.try_acquire()
+    third.release()
 
 
 def count_leases(services: Services) -> int:

@@ -147,8 +147,8 @@ def test_program_without_nodes_needs_no_list_of_branches(pair: Pair, port: int) 
     pair.changed(run_with_hidden_branches, port, before="raises ConfigError", now="works")
 
 
-def run_with_listener(port: int) -> int:
-    """Return the number of threads that still try to delete a lease."""
+def run_with_listener(port: int, privileges: str) -> list[Any]:
+    """Return the result of a retry, and the number of threads that still try to delete a lease."""
     import sqlalchemy as sa
 
     from raftcoord.integrations.sqlalchemy import Session, attach
@@ -161,11 +161,12 @@ def run_with_listener(port: int) -> int:
         raftcoord.Client.from_env(resources={"db": url}) as client,
         Session(engine, client=client, timeout=60) as session,
     ):
-        revoke = sa.text("REVOKE INSERT, DELETE ON raftcoord.rc_attempts FROM CURRENT_USER")
+        revoke = sa.text(f"REVOKE {privileges} ON raftcoord.rc_attempts FROM CURRENT_USER")
         session.run(lambda own: own.execute(revoke).close(), key=os.urandom(8).hex())
-        session.run(lambda _: None, key=os.urandom(8).hex())
-        return sum(each.name == "raftcoord call" for each in threading.enumerate())
+        results = [session.run(lambda _, result=each: result, key="order") for each in ("first", "retry")]
+        return [results[1], sum(each.name == "raftcoord call" for each in threading.enumerate())]
 
 
-def test_key_needs_no_privilege_for_its_lease(pair: Pair, port: int) -> None:
-    pair.same(run_with_listener, port, result=0)
+@pytest.mark.parametrize("privileges", ["INSERT, DELETE", "DELETE"])
+def test_key_needs_no_privilege_for_its_lease(pair: Pair, port: int, privileges: str) -> None:
+    pair.same(run_with_listener, port, privileges, result=["first", 0])
