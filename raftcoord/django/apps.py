@@ -20,7 +20,7 @@ from django.utils import timezone, translation
 from raftcoord._internal import versions
 from raftcoord.django import checks, conf, handover, joins, private, rendering, runtime, servers
 from raftcoord.errors import RaftcoordError
-from raftcoord.steps import setup
+from raftcoord.steps import sentry_scopes, setup
 from raftcoord.steps.context import job_context
 from raftcoord.steps.home import Home
 
@@ -56,6 +56,7 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         joins.add_receipts_to_errors()
         job_context("django.language", _active_language, translation.override, required=False)
         job_context("django.time_zone", _active_time_zone, _override_time_zone, required=False)
+        sentry_scopes.save()
         servers.start_worker_with_server()
 
 

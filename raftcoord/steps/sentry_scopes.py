@@ -13,7 +13,8 @@ _at_startup: Final[dict[ContextVar[Any], Any]] = {}
 def _find_scopes() -> dict[ContextVar[Any], Any]:
     scope_class = getattr(sys.modules.get("sentry_sdk"), "Scope", None)
     scopes = {variable: value for variable, value in copy_context().items() if type(value) is scope_class}
-    is_request = any(getattr(each, "_name", None) for each in scopes.values())  # Sentry's integrations name theirs
+    # Sentry's integrations name a request's scope, or start a span in it.
+    is_request = any(getattr(each, name, None) for each in scopes.values() for name in ("_name", "_span"))
     return dict(_at_startup) if is_request else scopes
 
 

@@ -173,7 +173,19 @@ def test_jobs_keep_what_worked_in_0_6(pair: Pair, tmp_path: Any) -> None:
     type(pair)("35106629", tmp_path).changed(run_jobs, before=before, now=NOW)
 
 
-def start_worker_in_request() -> list[str]:
+async def send_to_aiohttp(serve: Any) -> None:
+    from aiohttp import test_utils, web
+
+    async def view(_: Any) -> web.Response:
+        await asyncio.to_thread(serve)
+        return web.Response()
+
+    (app := web.Application()).router.add_get("/", view)
+    async with test_utils.TestClient(test_utils.TestServer(app)) as client:
+        await client.get("/")
+
+
+def start_worker_in_request(framework: str) -> list[str]:
     import sentry_sdk
     from sentry_sdk.integrations.threading import ThreadingIntegration
     from sentry_sdk.integrations.wsgi import SentryWsgiMiddleware
@@ -185,12 +197,22 @@ def start_worker_in_request() -> list[str]:
 
     events: list[Any] = []
     options: Any = {"default_integrations": False, "integrations": [ThreadingIntegration()]}
+    if framework == "aiohttp":
+        options["integrations"].append(import_module("sentry_sdk.integrations.aiohttp").AioHttpIntegration())
     sentry_sdk.init(dsn="", before_send=lambda event, _: events.append(event), **options)
     sentry_sdk.set_tag("startup", "yes")
-    raftcoord.task(name="early")(echo)
-    SentryWsgiMiddleware(serve)({"HTTP_HOST": "shop", "wsgi.url_scheme": "http"}, lambda *_: None)
+    if framework == "django":  # its first request imports the tasks
+        import_module("django.conf").settings.configure(INSTALLED_APPS=["raftcoord.django"])
+        import_module("django").setup()
+    else:
+        raftcoord.task(name="early")(echo)
+    if framework == "aiohttp":  # its integration does not name the scope
+        asyncio.run(send_to_aiohttp(serve))
+    else:
+        SentryWsgiMiddleware(serve)({"HTTP_HOST": "shop", "wsgi.url_scheme": "http"}, lambda *_: None)
     return [*events[0].get("tags", ()), *events[0].get("request", ())]
 
 
-def test_job_has_nothing_of_the_request_that_started_the_worker(pair: Pair) -> None:
-    pair.changed(start_worker_in_request, before=[], now=["startup"])
+@pytest.mark.parametrize("framework", ["django", "aiohttp"])
+def test_job_has_nothing_of_the_request_that_started_the_worker(pair: Pair, framework: str) -> None:
+    pair.changed(start_worker_in_request, framework, before=[], now=["startup"])
