@@ -130,6 +130,13 @@ def test_nodes_with_tls_accept_reports_on_added_resource() -> None:
         until(lambda: client.nodes()["n1"]["reports"], "the node has the resolver's report")
 
 
+def test_switched_link_to_certificates_is_no_edit() -> None:
+    run("init --nodes 1")
+    run("up -d --tls")
+    Path("certs").symlink_to(Path("certs").rename("renewed"))
+    assert LocalCluster(Config.load(FILE)).changed_settings("n1") == []
+
+
 def test_missing_resolver_is_reported_after_nodes_have_started(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
