@@ -66,6 +66,7 @@ class Server(Broker):
     def initiate(self, *others: Server) -> None:
         """Form a replica set with this server as its first primary."""
         members = [{"_id": at, "host": each.host} for at, each in enumerate((self, *others))]
+        members[0]["priority"] = 2  # it takes over if another member wins the first election
         name = self.arguments[self.arguments.index("--replSet") + 1]
         self.admin.command("replSetInitiate", {"_id": name, "members": members})
         self.wait_until_primary()
