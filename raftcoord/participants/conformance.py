@@ -395,13 +395,14 @@ class ParticipantConformance:
         """``run`` returns one reply to each request, and a failed one does not affect the others."""
         for subject in self._iter_participants_under_test(tmp_path):
             good, bad, unknown, dead = TxId.new(), TxId.new(), TxId.new(), TxId.new()
+            subject.restart_if_crashing()  # it can take longer than patience_s
             deadline_ms = int((time.time() + self.patience_s) * 1000)
             prepare, other = (
                 Prepare(good, self.good_payload(1), deadline_ms),
                 Prepare(bad, self.bad_payload(), deadline_ms),
             )
             batch: list[Request] = [prepare, other, Commit(unknown), Abort(dead), Commit(good)]
-            replies = subject.run(batch)
+            replies = subject.run(batch, restarts=False)
             require(
                 set(replies) == {id(request) for request in batch},
                 0,

@@ -91,9 +91,13 @@ class ParticipantUnderTest:
                 if alive() is not None:
                     gc.collect(generation)
 
-    def _participant_for_call(self) -> Participant:
+    def restart_if_crashing(self) -> None:
         if self._crashing:
             self.restart()
+
+    def _participant_for_call(self, *, restarts: bool = True) -> Participant:
+        if restarts:
+            self.restart_if_crashing()
         if self._participant is None:
             raise AssertionError("the participant was dropped")
         return self._participant
@@ -127,9 +131,9 @@ class ParticipantUnderTest:
     def observe(self) -> object:
         return call_in_new_loop(self._suite.observe, self._participant_for_call())
 
-    def run(self, batch: list[Request]) -> dict[int, Reply]:
+    def run(self, batch: list[Request], *, restarts: bool = True) -> dict[int, Reply]:
         """Run a batch and wait for all replies. Return them keyed by ``id(request)``."""
-        participant = self._participant_for_call()
+        participant = self._participant_for_call(restarts=restarts)
         replies = list(call_in_new_loop(participant.run, batch))
         polls = int(self._suite.patience_s / _POLL_S) + 2
         while len(replies) < len(batch) and polls:

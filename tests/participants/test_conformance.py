@@ -1,9 +1,11 @@
 """The SQLite participant and a toy pass the conformance suite, and each broken toy fails one test."""
 
+import time
 import unittest
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -139,3 +141,20 @@ def test_identity_test_is_skipped_for_participant_without_identity(tmp_path: Pat
 def test_failure_names_obligation(tmp_path: Path) -> None:
     failed = failures_of(toy_participants.CommitsTheUnknown, tmp_path)
     assert list(failed.values()) == ["obligation 4: commit of a txid that was never prepared did not raise NotPrepared"]
+
+
+def test_slow_restart_does_not_use_up_the_deadline_of_a_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The suite's clock is behind until the last restart, so a deadline from before it has passed."""
+
+    class Suite(TestSqliteParticipant):
+        patience_s = 60.0
+
+        def make(self, directory: Path) -> Participant:
+            will_restart = directory.name == "crashing" and not any(directory.iterdir())
+            clock.time = lambda: time.time() - 3600 * will_restart
+            return super().make(directory)
+
+    monkeypatch.setattr("raftcoord.participants.conformance.time", clock := SimpleNamespace())
+    Suite().test_a_batch_answers_each_request_once_and_lets_none_spoil_another(tmp_path)
+    with closing(make_bank(tmp_path / "crashing")) as bank:
+        assert bank.balances() == {"account1": 1}
