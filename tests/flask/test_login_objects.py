@@ -191,6 +191,12 @@ def test_streaming_lock_keeps_a_filter(post: Post, option: str, size: int | None
     assert post(FILTERED, view) == [[5, 0], [5, 950]]
 
 
+def test_related_object_may_define_getattr(post: Post) -> None:
+    query = CART.join(Cart.item).where(Item.cents == 950).options(orm.contains_eager(Cart.item))
+    with patch.object(Item, "_sa_adapter", None, create=True):  # as a __getattr__ that reads a JSON column would
+        assert post(query, lambda _: g.cart.item.cents) == 950
+
+
 def test_filter_of_another_query_does_not_prevent_a_refresh(post: Post) -> None:
     def view(session: Any) -> list[int]:
         session.scalars(FILTERED.where(Cart.id == 2)).unique().all()

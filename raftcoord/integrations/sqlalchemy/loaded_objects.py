@@ -130,7 +130,7 @@ def guess_joined_collections(state: Any) -> dict[str, list[Any]]:
     return {
         each.key: list_members(state, each.key)
         for each in list_loaded_relationships(state, state.dict)
-        if each.lazy not in ("joined", False) and not _list_loads(state, each)
+        if each.uselist and each.lazy not in ("joined", False) and not _list_loads(state, each)
         if any(
             one.runid == state.runid and each in one.load_path.path[-2:]
             for one in map(orm.attributes.instance_state, list_members(state, each.key))
