@@ -134,6 +134,6 @@ def test_ctrl_c_audits_and_cleans_up(tmp_path: Path) -> None:
         run.send_signal(signal.SIGINT)
         output = run.stdout.read()
     assert run.returncode == 130, output
-    assert "provider's books" in output
+    assert "calls to the provider" in output
     assert output.splitlines()[-1].startswith("INTERRUPTED: shop: no promise was broken")
     assert not list(tmp_path.iterdir())
