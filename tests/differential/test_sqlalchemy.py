@@ -44,8 +44,6 @@ FAILED_COMMITS = (
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
-    "lock_behind_login": "A locking query behind a login",  # tests/releases/from_0_7/test_views.py
-    "retry_behind_login": "A repeated view loads objects again",  # tests/steps/test_fastapi_sessions.py
     "redirect": "A redirect commits",  # tests/flask/test_views.py, as are the next two
     "nested_context": "Flask: a nested application context",
     "begin_in_view": "begin() in a decorated view",

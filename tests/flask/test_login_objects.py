@@ -315,3 +315,88 @@ def test_lock_applies_its_own_expression_that_is_null(post: Post) -> None:
     lowest = sa.select(sa.func.nullif(sa.func.min(Item.cents), 1)).scalar_subquery()
     query = CART.options(orm.with_expression(Cart.lowest, lowest))
     assert post(query, lambda session: session.scalar(query.with_for_update()).lowest) is None
+
+
+def fail_first_attempt(session: Any) -> None:
+    if "has_run" not in g:
+        g.has_run = True
+        session.execute(sa.text("DO $$ BEGIN RAISE serialization_failure; END $$"))
+
+
+def find_item(cents: int) -> Any:
+    return next(each for each in g.cart.items if each.cents == cents)
+
+
+_WITH_LABELS = (
+    CART.join(Cart.items).join(Item.labels).options(orm.contains_eager(Cart.item).contains_eager(Item.labels))
+)
+NESTED_FILTERS = {
+    "and_": CART.options(orm.selectinload(Cart.items).selectinload(Item.labels.and_(Label.name == "sale"))),
+    "contains_eager": _WITH_LABELS.where(Label.name == "sale"),
+    "unobserved": _WITH_LABELS.where(Label.name == "sale").execution_options(unobserved=True),
+    "not yet loaded": CART.options(orm.with_loader_criteria(Label, Label.name == "sale")),
+}
+
+
+@pytest.mark.parametrize("name", NESTED_FILTERS)
+def test_lock_keeps_the_filter_of_a_related_object(post: Post, name: str) -> None:
+    def view(session: Any) -> list[str]:
+        session.execute(sa.text("DELETE FROM items WHERE cents <> 950; INSERT INTO labels VALUES ('hidden', 950)"))
+        for _ in range(2):
+            session.get(Cart, 1, with_for_update=True)
+        return [each.name for each in find_item(950).labels]
+
+    assert post(NESTED_FILTERS[name], view) == ["sale"]
+
+
+@pytest.mark.parametrize("event", [lock_and_sum, fail_first_attempt])
+def test_replaced_object_has_the_attributes_of_its_predecessor(post: Post, event: Any) -> None:
+    def annotate(item: Any, _: object) -> None:
+        if "cart" not in g:
+            item.note = "gift"
+
+    def view(session: Any) -> list[Any]:
+        event(session)
+        session.expunge_all()  # like asynchronous code, the view can then load nothing
+        return [find_item(950).note, find_item(950).labels[0].name]
+
+    sa.event.listen(Item, "load", annotate)
+    try:
+        assert post(CART.options(orm.selectinload(Cart.items).selectinload(Item.labels)), view) == ["gift", "sale"]
+    finally:
+        sa.event.remove(Item, "load", annotate)
+
+
+@pytest.mark.parametrize(
+    ("query", "total"), [(CART, 951), (CART.options(orm.selectinload(Cart.items.and_(~CHEAP))), 0)]
+)
+def test_retry_omits_a_deleted_member(post: Post, query: Any, total: int) -> None:
+    def view(session: Any) -> int:
+        with session.get_bind().begin() as other:
+            other.execute(sa.delete(Item).filter_by(cents=50000))
+        fail_first_attempt(session)
+        return sum(each.cents for each in g.cart.items)
+
+    assert post(query, view) == total
+
+
+def test_result_of_a_lock_releases_the_rows_that_were_read(post: Post) -> None:
+    def view(session: Any) -> list[bool]:
+        result = session.scalars(sa.select(Label).with_for_update())
+        states = [sa.inspect(each) for each in result]
+        return [each.object is None for each in states]
+
+    assert post(CART, view) == [True]
+
+
+def test_commit_listener_reads_related_objects_that_the_commit_has_released(post: Post) -> None:
+    seen: list[str] = []
+
+    def view(session: Any) -> bool:
+        sa.event.listen(session(), "after_commit", lambda _: seen.append(find_item(950).labels[0].name))
+        label = sa.inspect(find_item(950).labels[0])
+        session.commit()
+        return label.object is None
+
+    assert post(CART, view)
+    assert seen == ["sale"]

@@ -23,7 +23,8 @@ from sqlalchemy import Connection, orm
 from raftcoord._internal import user_code
 from raftcoord._internal.log_once import warn_once
 from raftcoord.client.txn.joined.hooks import Hook
-from raftcoord.integrations.sqlalchemy import internals
+from raftcoord.integrations.sqlalchemy import internals, loaded_objects
+from raftcoord.integrations.sqlalchemy.weak_objects import WeakObject
 
 _log: Final = logging.getLogger("raftcoord.http")
 
@@ -89,19 +90,36 @@ class ExpiredValues:
 
     def __init__(self) -> None:
         self.saved: WeakKeyDictionary[orm.InstanceState[Any], dict[str, Any]] = WeakKeyDictionary()
+        """Each object's values. The value of a relationship is a list of WeakObject."""
         self._lent: list[tuple[orm.InstanceState[Any], set[str]]] = []
 
     def save(self, session: orm.Session) -> None:
         if not all(map(_is_own, internals.get_listeners(session, "after_commit"))):
             for state in session.identity_map.all_states():
                 values = {name: value for name, value in state.dict.items() if name in state.manager}
+                for each in loaded_objects.list_loaded_relationships(state, values):
+                    values[each.key] = [WeakObject(member) for member in loaded_objects.list_related(state, each)]
                 self.saved.setdefault(state, {}).update(values)
 
-    def lend(self) -> None:
+    def lend(self, session: orm.Session) -> None:
         """Put back the values that have not been loaded again."""
-        for state, values in list(self.saved.items()):
-            self._lent.append((state, names := values.keys() - state.dict.keys()))
-            state.dict.update({name: values[name] for name in names})
+        pending = [(state, state.obj()) for state in self.saved if state.obj() is not None]
+        seen = {state for state, _ in pending}
+        relationships = []
+        for original, instance in pending:  # the loop appends the replacements of released objects
+            state = orm.attributes.instance_state(instance)
+            saved = self.saved.get(original, {})
+            missing = {name: value for name, value in saved.items() if name not in state.dict}
+            self._lent.append((state, set(missing)))
+            for each in loaded_objects.list_loaded_relationships(state, saved):
+                members = {member.state: member.get_or_create(session) for member in saved[each.key]}
+                pending += [(key, member) for key, member in members.items() if key not in seen]
+                seen.update(members)
+                if missing.pop(each.key, None) is not None:
+                    relationships.append((state, each.key, list(members.values())))
+            state.dict.update(missing)
+        for state, name, related in relationships:  # last, because a dictionary's keys come from its members' columns
+            loaded_objects.set_related(state, name, related)
 
     def end_loan(self, *, keep: bool) -> None:
         lent, self._lent = self._lent, []

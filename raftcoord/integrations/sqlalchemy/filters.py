@@ -1,5 +1,8 @@
 """Finds the relationships that a query's options and conditions filter.
 
+This analysis is frozen; add no further rules. It judges a query by its structure, so it can never be complete. The
+manual instead tells users to load related rows in the locking query, which needs no analysis.
+
 Like internals.py, this file uses SQLAlchemy's private names.
 """
 

@@ -61,6 +61,13 @@ def wrap_chunks(result: Any, around: Callable[[], AbstractContextManager[object]
         original, result.chunks, result.iterator = result.chunks, load, chain.from_iterable(load(result._yield_per))
 
 
+def release_rows_when_read(result: Any) -> None:
+    """Make a result with ``prebuffer_rows`` release its objects after the last row, as other results do."""
+    if isinstance(result, ChunkedIteratorResult):
+        rows: Any = result.iterator
+        result.chunks = lambda _: iter([rows])
+
+
 def keep_listener_order(kind: Any, subclass: type) -> None:
     """Give ``subclass`` the listeners of ``kind`` last, in their order. Inheritance would sort them by class."""
     for each in kind.dispatch._event_descriptors:

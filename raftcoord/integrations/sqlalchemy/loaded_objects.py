@@ -14,6 +14,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.mutable import Mutable
 
 from raftcoord.integrations.sqlalchemy.filters import find_filters
+from raftcoord.integrations.sqlalchemy.weak_objects import WeakObject
 
 _filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
 """Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
@@ -28,8 +29,7 @@ class SavedObject:
         self._changes, self._backrefs = dict(state.committed_state), dict(state._pending_mutations)
         collections = (each.key for each in state.mapper.relationships if each.uselist and each.key in self.values)
         self._adapters = {name: getattr(self.values[name], "_sa_adapter", None) for name in collections}
-        self.filtered = set(find_filtered_collections(state))
-        self.filtered |= {name for name in self.values if _filtered.get((id(state), name)) is state}
+        self.filtered = _find_filtered_relationships(state)
 
     @property
     def is_reloaded(self) -> bool:
@@ -39,8 +39,7 @@ class SavedObject:
     def restore(self, names: list[str], filters: set[Any]) -> None:
         """Put back the unflushed changes, the attributes ``names`` and the expressions that are not in ``filters``."""
         state, mapper = self.state, self.state.mapper
-        columns = set(mapper.column_attrs) - filters
-        expressions = (each.key for each in columns if ("query_expression", True) in each.strategy_key)
+        expressions = (each.key for each in _list_expressions(mapper) if each not in filters)
         names = [*names, *(name for name in expressions if name in self.values and state.dict.get(name) is None)]
         for name, value in self.values.items():
             if isinstance(value, Mutable) and value == state.dict.get(name):  # the view may still change it in place
@@ -53,11 +52,24 @@ class SavedObject:
             state._pending_mutations.update(self._backrefs)
         self._put_back([*names, *self._changes])
 
+    def list_old_members(self) -> list[Any]:
+        """Return the states of the objects that were in the loaded relationships."""
+        members: list[Any] = []
+        for each in list_loaded_relationships(self.state, self.values):
+            members += (self._adapters[each.key] or []) if each.uselist else [self.values[each.key]]
+        return [orm.attributes.instance_state(each) for each in members if each is not None]
+
+    def release_values(self) -> None:
+        """Drop the old values, because a lazy load does not overwrite a related object that is still in memory."""
+        self.values = dict.fromkeys(self.values)
+
     def restore_equal_collections(self) -> None:
-        """Put back the collections whose members are unchanged, because the view may still refer to them."""
+        """Put back the collections that the view still refers to, if their members are unchanged."""
         for name, adapter in self._adapters.items():
-            if adapter is None or name not in self.state.dict:
+            collection = None if adapter is None else adapter.data  # the adapter's reference is weak
+            if adapter is None or collection is None or name not in self.state.dict:
                 continue
+            self.values[name] = collection
             is_same = list(map(id, adapter)) == list(map(id, list_members(self.state, name)))
             if is_same and self.values[name] == self.state.dict[name]:  # a dictionary's keys can change too
                 self._put_back([name])
@@ -72,8 +84,46 @@ class SavedObject:
                 self.values[name]._sa_adapter, adapter.invalidated = adapter, False
 
 
+class RelatedObject(WeakObject):
+    """An object that a lock may release, with the values that only their own query could read again.
+
+    ``filters`` are those that the lock's lazy loads apply.
+    """
+
+    def __init__(self, state: Any, filters: set[Any]) -> None:
+        super().__init__(state)
+        self.members = {each.key: list_related(state, each) for each in list_loaded_relationships(state, state.dict)}
+        """The states of the objects in each loaded relationship."""
+        self._filtered = {
+            name: [each.obj() for each in self.members[name]]
+            for name in _find_filtered_relationships(state)
+            if state.mapper.relationships[name].mapper not in filters
+        }
+        expressions = (each.key for each in _list_expressions(state.mapper))
+        self._expressions = {name: state.dict[name] for name in expressions if name in state.dict}
+
+    def copy_to(self, state: Any) -> None:
+        super().copy_to(state)
+        state.dict.update(self._expressions)
+        for name, members in self._filtered.items():
+            set_related(state, name, members)
+            mark_filtered(state, name)
+
+
+def walk_related(states: Iterable[Any], seen: set[Any]) -> Iterator[Any]:
+    """Yield ``states`` and all that their loaded relationships lead to, and add them to ``seen``. Skip those in it."""
+    pending = list(states)
+    while pending:
+        state = pending.pop()
+        if state not in seen:
+            seen.add(state)
+            yield state
+            for each in list_loaded_relationships(state, state.dict):
+                pending += list_related(state, each)
+
+
 @contextmanager
-def save_loaded_objects(session: orm.Session, filters: set[Any]) -> Iterator[Iterable[SavedObject]]:
+def save_loaded_objects(session: orm.Session, filters: set[Any]) -> Iterator[list[SavedObject]]:
     """Save each object just before a query of the block can overwrite it. Saving all would slow down loops.
 
     This also marks the collections that the query loads with ``filters``, which come from ``find_filters``.
@@ -108,6 +158,15 @@ def mark_filtered(state: Any, name: str) -> None:
     """Record that the current value of the relationship ``name`` comes from a query with a filter."""
     if name in state.dict:
         _filtered[id(state), name] = state.dict[name] if state.mapper.relationships[name].uselist else state
+
+
+def _find_filtered_relationships(state: Any) -> set[str]:
+    single = {name for name in state.dict if _filtered.get((id(state), name)) is state}
+    return single.union(find_filtered_collections(state))
+
+
+def _list_expressions(mapper: Any) -> list[Any]:
+    return [each for each in mapper.column_attrs if ("query_expression", True) in each.strategy_key]
 
 
 def find_filtered_collections(state: Any) -> Iterator[str]:
@@ -147,6 +206,18 @@ def _list_loads(state: Any, relationship: Any) -> list[Any]:
 def list_members(state: Any, name: str) -> list[Any]:
     """Return the objects in the loaded collection ``name``, which can be a list, set or dictionary."""
     return [each for each in getattr(state.dict[name], "_sa_adapter", ()) if each is not None]
+
+
+def list_related(state: Any, relationship: Any) -> list[Any]:
+    """Return the states of the objects in a loaded relationship, which need not be a collection."""
+    members = list_members(state, relationship.key) if relationship.uselist else [state.dict[relationship.key]]
+    return [orm.attributes.instance_state(each) for each in members if each is not None]
+
+
+def set_related(state: Any, name: str, members: list[Any]) -> None:
+    """Set the relationship ``name`` as if a query had loaded ``members``."""
+    value = members if state.mapper.relationships[name].uselist else next(iter(members), None)
+    orm.attributes.set_committed_value(state.obj(), name, value)
 
 
 def list_loaded_relationships(state: Any, values: Mapping[str, Any]) -> list[Any]:

@@ -3,6 +3,9 @@
 SQLAlchemy's ``populate_existing`` does that, but it also discards relationships and unflushed changes, so they are read
 again or put back. A filtered collection cannot be read again, because only its own query has the filter.
 
+The old related objects are released before the relationships are read again, so that the new ones have current values.
+Each new object then loads the attributes that its predecessor had.
+
 Released programs rely on the refresh. If a login's ``contains_eager`` shows no filter, its collection is therefore read
 again, with a warning if it gains members.
 """
@@ -21,6 +24,7 @@ from sqlalchemy.exc import InvalidRequestError
 from raftcoord._internal.log_once import warn_once
 from raftcoord.integrations.sqlalchemy import internals, loaded_objects
 from raftcoord.integrations.sqlalchemy.filters import find_filters
+from raftcoord.integrations.sqlalchemy.weak_objects import WeakObject
 
 if TYPE_CHECKING:
     from raftcoord.integrations.sqlalchemy.session import Session
@@ -35,6 +39,12 @@ def _streams(statement: Any, given: Mapping[str, Any]) -> bool:
     return any(internals.get_load_option(statement, given, each) for each in ("yield_per", "stream_results"))
 
 
+def _run_buffered(run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
+    result = run(statement, execution_options={**given, **_BUFFERED})
+    internals.release_rows_when_read(result)
+    return result
+
+
 def run_and_mark_filtered(session: Session, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
     """Return the result of ``run(statement)``, and mark the collections that it filters, unless it streams."""
     is_view = session._atomic.reloads_locked_rows
@@ -44,7 +54,7 @@ def run_and_mark_filtered(session: Session, run: Callable[..., Any], statement: 
     if not filters or _streams(statement, given):
         return run(statement)
     with loaded_objects.save_loaded_objects(session, filters):
-        return run(statement, execution_options={**given, **_BUFFERED})
+        return _run_buffered(run, statement, given)
 
 
 class LockedRows:
@@ -53,34 +63,42 @@ class LockedRows:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._filtered = {
-            (state, name): loaded_objects.list_members(state, name)
+            (WeakObject(state), name): [
+                WeakObject(each) for each in loaded_objects.list_related(state, state.mapper.relationships[name])
+            ]
             for state in session.identity_map.all_states()
             for name in loaded_objects.find_filtered_collections(state)
         }
         """The members of the collections that the login has filtered."""
-        self._joined = {
-            (state, name): members
+        filtered = {(owner.key, name) for owner, name in self._filtered}
+        self._joined: dict[tuple[Any, str], int] = {
+            (state.key, name): len(members)
             for state in session.identity_map.all_states()
             for name, members in loaded_objects.guess_joined_collections(state).items()
-            if (state, name) not in self._filtered
+            if (state.key, name) not in filtered
         }
-        """The members of the login's collections that may have an unknown filter."""
+        """The sizes of the login's collections that may have an unknown filter."""
         self._always_flushes = not session.autoflush  # released programs may rely on this flush
 
-    def restore_filtered(self) -> None:
+    def restore_filtered(self, deleted_keys: set[Any]) -> None:
         """Put back the login's filtered collections before a retry, unless their refresh has applied the filter."""
-        for (state, name), members in self._filtered.items():
-            if (owner := state.obj()) is not None:
-                relationship = state.mapper.relationships[name]
-                if name not in state.dict or not find_filters(state) & {relationship, relationship.mapper}:
-                    orm.attributes.set_committed_value(owner, name, members)
-                loaded_objects.mark_filtered(state, name)
-        for state, name in list(self._joined):
-            self._warn_if_filter_may_be_lost(state, name)
+        session = self._session
+        restored = []  # a nested collection's owner must stay in memory until its own collection is restored
+        for (owner, name), members in self._filtered.items():
+            restored.append(instance := owner.get_or_create(session))
+            state = orm.attributes.instance_state(instance)
+            relationship = state.mapper.relationships[name]
+            if name not in state.dict or not find_filters(state) & {relationship, relationship.mapper}:
+                remaining = [each.get_or_create(session) for each in members if each.key not in deleted_keys]
+                loaded_objects.set_related(state, name, remaining)
+            loaded_objects.mark_filtered(state, name)
+        for key, name in list(self._joined):
+            if (instance := session.identity_map.get(key)) is not None:
+                self._warn_if_filter_may_be_lost(orm.attributes.instance_state(instance), name)
 
     def _warn_if_filter_may_be_lost(self, state: Any, name: str) -> None:
-        before = self._joined.pop((state, name), None)
-        if before and (name not in state.dict or len(loaded_objects.list_members(state, name)) > len(before)):
+        size = self._joined.pop((state.key, name), 0)
+        if size and (name not in state.dict or len(loaded_objects.list_members(state, name)) > size):
             collection = state.mapper.relationships[name]
             warn_once(
                 _log,
@@ -103,11 +121,15 @@ class LockedRows:
             internals.wrap_chunks(result, partial(self._restoring, filters))
             return result
         with loaded_objects.save_loaded_objects(session, filters) as saved:
-            result = run(reloading, execution_options={**given, **_BUFFERED})
-        stale = [(each, self._restore(each, filters)) for each in saved if each.is_reloaded]
+            result = _run_buffered(run, reloading, given)
+        stale = {each: self._restore(each, filters) for each in saved if each.is_reloaded}
+        saved.clear()
+        released = _release_related(list(stale))
         with session.no_autoflush:
-            for each, names in stale:
+            for each, names in stale.items():
                 self._reload(each, names)
+            if released:
+                self._complete_replacements([each.state for each in stale], released)
         return result
 
     @contextmanager
@@ -120,15 +142,31 @@ class LockedRows:
                 for name in self._restore(each, filters):
                     self._warn_if_filter_may_be_lost(each.state, name)
 
-    def _reload(self, saved: loaded_objects.SavedObject, names: list[str]) -> None:
+    def _load(self, state: Any, names: list[str]) -> None:
         """Read the attributes ``names``, because asynchronous code cannot load them on access."""
-        state = saved.state
         for each in state.mapper.relationships:
             if each.key in names and each.lazy not in ("noload", None):
                 with suppress(InvalidRequestError):  # raiseload
-                    getattr(saved.instance, each.key)  # a refresh may also overwrite the members
+                    getattr(state.obj(), each.key)  # a refresh may also overwrite the members
         if rest := [name for name in names if name not in state.dict]:
-            self._session.refresh(saved.instance, rest)
+            self._session.refresh(state.obj(), rest)
+
+    def _complete_replacements(self, locked: list[Any], released: dict[Any, loaded_objects.RelatedObject]) -> None:
+        """Give the new related objects of the states ``locked`` the attributes that the ``released`` ones had."""
+        for state in loaded_objects.walk_related(locked, set()):
+            old = released.get(state.key)
+            if old is None or state.obj() is None:
+                continue
+            _unload_unread_relationships(state, [name for name, members in old.members.items() if members])
+            old.copy_to(state)
+            self._load(state, old.loaded_names)
+            for name, members in old.members.items():
+                if (state.key, name) in self._joined:
+                    _omit_new_members(state, name, {each.key for each in members})
+
+    def _reload(self, saved: loaded_objects.SavedObject, names: list[str]) -> None:
+        state = saved.state
+        self._load(state, names)
         saved.restore_equal_collections()
         for name in saved.values:
             self._warn_if_filter_may_be_lost(state, name)
@@ -152,8 +190,38 @@ class LockedRows:
                 if column in each.local_columns and name in before and name in now
             )
         ]
-        for each in loaded:
-            if each.lazy in ("noload", None) and not now.get(each.key):  # the query has emptied it without reading it
-                now.pop(each.key, None)
+        _unload_unread_relationships(state, [each.key for each in loaded])
         saved.restore(kept, filters)
         return [each.key for each in (*loaded, *state.mapper.column_attrs) if each.key in before.keys() - now.keys()]
+
+
+def _unload_unread_relationships(state: Any, names: list[str]) -> None:
+    """Unload those of the relationships ``names`` that a query has emptied without reading them."""
+    for name in names:
+        if state.mapper.relationships[name].lazy in ("noload", None) and not state.dict.get(name):
+            state.dict.pop(name, None)
+
+
+def _release_related(locked: list[loaded_objects.SavedObject]) -> dict[Any, loaded_objects.RelatedObject]:
+    """Release the old related objects of ``locked``. Return those that have left memory, keyed by identity."""
+    related = []
+    seen = {each.state for each in locked}
+    for saved in locked:
+        filters = find_filters(saved.state)
+        for state in loaded_objects.walk_related(saved.list_old_members(), seen):
+            related.append(loaded_objects.RelatedObject(state, filters))
+        saved.release_values()
+    return {each.key: each for each in related if each.is_released}
+
+
+def _omit_new_members(state: Any, name: str, old_keys: set[Any]) -> None:
+    """Limit a related object's collection to its old members, because the login may have filtered it."""
+    members = loaded_objects.list_members(state, name)
+    old = [each for each in members if orm.attributes.instance_state(each).key in old_keys]
+    if len(old) < len(members):
+        loaded_objects.set_related(state, name, old)
+        warn_once(
+            _log,
+            f"a lock adds no members to {state.mapper.relationships[name]}, because the login may have filtered them "
+            "with contains_eager. If the view needs all members, load them with selectinload in the locking query",
+        )

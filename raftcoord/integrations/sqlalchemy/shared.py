@@ -28,6 +28,7 @@ from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.connecting import has_level
 from raftcoord.integrations.sqlalchemy.locked_rows import LockedRows
 from raftcoord.integrations.sqlalchemy.rollbacks import FailedAfterCommit, ViewCall
+from raftcoord.integrations.sqlalchemy.weak_objects import WeakObject, release_variables
 from raftcoord.steps.request import Request
 
 _log: Final = logging.getLogger("raftcoord.http")
@@ -53,6 +54,7 @@ class SharedSession:
             self._earlier is not None and internals.has_flushed_changes(self._earlier)
         )
         self._loaded: list[Any] = []
+        """The states of the dependencies' objects. weak_objects.py explains why the objects are not kept."""
         self._locked_rows = LockedRows(session)
         self._is_committed = False
         self.has_deferred_commit = False
@@ -102,9 +104,9 @@ class SharedSession:
 
         ``can_expire`` must be False for asynchronous code, which cannot load expired attributes.
         """
-        self._loaded = list(self.session)
+        self._loaded = [inspect(each) for each in self.session]
         self.session._atomic.before_load = self._refresh_loaded_objects
-        for each in self._loaded if can_expire else ():
+        for each in self.session if can_expire else ():
             if not inspect(each).modified:
                 self.session.expire(each, inspect(each).mapper.column_attrs.keys())
 
@@ -115,9 +117,10 @@ class SharedSession:
         """
         loaded, self._loaded = self._loaded, []  # refresh() would otherwise re-enter this hook
         try:
-            for each in loaded:
-                state = inspect(each)
-                if each in self.session and state.persistent and state.mapper.isa(inspect(entity).mapper):
+            for original in loaded:
+                each = self.session.identity_map.get(original.key)  # a lock or retry may have replaced the object
+                state: Any = inspect(each, raiseerr=False)
+                if state is not None and state.persistent and state.mapper.isa(inspect(entity).mapper):
                     names = state.unmodified.intersection(state.mapper.column_attrs.keys(), state.dict)
                     with suppress(InvalidRequestError):  # the row is deleted
                         if names:
@@ -183,7 +186,9 @@ class SharedSession:
                 "changed settings, and a retry would lose that work. Move those statements into the endpoint, or "
                 "commit them in the dependency",
             )
-        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 or join or self._level else []
+        may_repeat = attempts > 1 or join or self._level
+        loaded = [WeakObject(each) for each in session.identity_map.all_states()] if may_repeat else []
+        failures: list[Exception] = []
 
         @contextmanager
         def attempt() -> Iterator[Transaction]:
@@ -195,22 +200,41 @@ class SharedSession:
                         f"{self.name} did not run, because the request's earlier writes, locks and settings were "
                         "rolled back. Send the request again"
                     )
-                for each, names in loaded if is_repeat else ():
-                    if names and each in session:  # asynchronous code cannot load expired attributes
-                        session.refresh(each, names)
                 if is_repeat:
-                    self._locked_rows.restore_filtered()
-                yield last
+                    self._load_again(loaded)
+                if failures:
+                    release_variables(failures.pop())
+                try:
+                    yield last
+                except Exception as error:
+                    failures.append(error)
+                    raise
 
         try:
             return run_with_retries(request, attempt, work, attempts, DBAPIError)
         except FailedAfterCommit as failure:
             raise failure.error from failure.error.__cause__
         finally:
+            failures.clear()  # the traceback refers to this list
             self._is_committed = last is not None and Integration(last).has_committed
             if last is not None and self._is_committed:
                 session._atomic.awaits_caller = join is not None
                 self.defer = Integration(last).defer if Integration(last).awaits_services else None
+
+    def _load_again(self, loaded: list[WeakObject]) -> None:
+        """Refresh the dependencies' objects after a rollback. Asynchronous code cannot load expired attributes."""
+        session = self.session
+        instances = [each.get_or_create(session) for each in loaded]
+        deleted_keys = set()
+        for each, instance in zip(loaded, instances, strict=True):
+            try:
+                if each.loaded_names and instance in session:
+                    session.refresh(instance, each.loaded_names)
+            except InvalidRequestError:  # the row is deleted, which matters only if the application has the object
+                if not each.is_released:
+                    raise
+                deleted_keys.add(each.key)
+        self._locked_rows.restore_filtered(deleted_keys)
 
 
 def roll_back(session: Session, *, keep_loaded: bool) -> None:
@@ -219,8 +243,3 @@ def roll_back(session: Session, *, keep_loaded: bool) -> None:
         session.expunge_all()  # the rollback would expire them
     session.rollback()
     session.add_all(loaded)
-
-
-def _loaded_attributes(instance: Any) -> list[str]:
-    state = inspect(instance)
-    return [each.key for each in (*state.mapper.column_attrs, *state.mapper.relationships) if each.key in state.dict]

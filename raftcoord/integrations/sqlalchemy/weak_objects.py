@@ -1,0 +1,93 @@
+"""Refers to the application's objects without keeping them in memory.
+
+A query does not overwrite an object that is still in memory. A strong reference from raftcoord would therefore make a
+view read old values, even after a lock.
+
+Like internals.py, this file uses SQLAlchemy's private names. A ``state`` is an object's ``InstanceState``.
+"""
+
+from __future__ import annotations
+
+import gc
+import traceback
+from contextlib import suppress
+from typing import Any
+
+from sqlalchemy import orm
+
+
+class WeakObject:
+    """A weak reference to an object of a session. If the object is released, another for its row takes its place."""
+
+    def __init__(self, state: Any) -> None:
+        self.state = state
+        self.key = state.key
+        attributes = (*state.mapper.column_attrs, *state.mapper.relationships)
+        self.loaded_names = [each.key for each in attributes if each.key in state.dict]
+        self._unmapped = _read_unmapped_attributes(state)
+        # No query returns an object that is outside the session, so keeping it is both harmless and necessary.
+        self._outside_session = None if state.persistent else state.obj()
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the original object is no longer in memory."""
+        return self.state.obj() is None
+
+    def get_or_create(self, session: orm.Session) -> Any:
+        """Return the object or its replacement, without a query. A new replacement has only expired attributes."""
+        instance = self.state.obj()
+        if instance is not None:
+            return instance
+        instance = session.identity_map.get(self.key)
+        if instance is None:
+            instance = self.state.manager.new_instance()
+            state: Any = orm.attributes.instance_state(instance)
+            state.key = self.key
+            state.identity_token = self.state.identity_token
+            state.session_id = session.hash_key
+            session.identity_map.add(state)
+            session.expire(instance)
+        self.copy_to(orm.attributes.instance_state(instance))
+        return instance
+
+    def copy_to(self, state: Any) -> None:
+        """Give a replacement what no query can read: the unmapped attributes and the options for lazy loads."""
+        for name, value in self._unmapped.items():
+            state.dict.setdefault(name, value)
+        if not state.load_options:
+            state.load_options = self.state.load_options
+            state.load_path = self.state.load_path
+            state.callables = dict(self.state.callables)
+
+
+def release_variables(error: BaseException) -> None:
+    """Release the local variables of the functions that ``error`` has ended.
+
+    SQLAlchemy's errors are in reference cycles, so a failed attempt's objects would stay in memory during the retry.
+    """
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        # Before Python 3.13, clear() would close a suspended coroutine. There, only finished frames are tracked.
+        if gc.is_tracked(frame):
+            with suppress(RuntimeError):  # the function is still running
+                frame.clear()
+    for each in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
+        release_variables(each)
+
+
+def _read_unmapped_attributes(state: Any) -> dict[str, Any]:
+    """Return what the application has set on an object, except for cached properties and other mapped objects."""
+    found = {}
+    for name, value in state.dict.items():
+        if value is state or name in state.manager:
+            continue
+        is_cached = any(hasattr(vars(each).get(name), "__get__") for each in state.class_.__mro__)
+        if not is_cached and not _has_mapped_object(value):
+            found[name] = value
+    return found
+
+
+def _has_mapped_object(value: Any) -> bool:
+    if isinstance(value, dict):
+        value = list(value.values())
+    members = value if isinstance(value, list | tuple | set) else [value]
+    return any(hasattr(type(each), "_sa_class_manager") for each in members)

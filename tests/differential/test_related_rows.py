@@ -1,0 +1,46 @@
+"""After a lock, a decorated view reads related rows that are at least as new as a plain view's."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.databases.banks import PostgreSqlBank
+from tests.differential.related_rows import FILTERED, VIEWS, observe
+from tests.releases.pairs import Pair
+
+pytestmark = pytest.mark.parametrize("is_async", [False, True], ids=["synchronous", "asynchronous"])
+
+
+@pytest.fixture
+def stale(postgresql: Any, is_async: bool) -> dict[str, dict[str, list[str]]]:
+    with closing(PostgreSqlBank(postgresql)) as bank:
+        return observe(bank.url, is_async)
+
+
+@pytest.mark.slow("it sends about 500 requests")
+def test_decorated_view_never_reads_older_rows(stale: dict[str, dict[str, list[str]]]) -> None:
+    assert stale["plain"]["lazy/get"] == ["wallet", "cards", "wallet.cards"]
+    wrong = []
+    for view in VIEWS:
+        plain = stale["plain commit" if view == "commit" else "plain"]
+        for story, names in stale[view].items():
+            login, lock = story.split("/")
+            allowed = set() if lock == "manual" else FILTERED.get(login, set()).intersection(plain[story])
+            if not allowed.issuperset(names):
+                wrong.append(f"{view}, {story}: {names}")
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.nightly
+def test_lock_refreshes_the_unfiltered_rows_that_0_7_refreshed(
+    stale: dict[str, dict[str, list[str]]], postgresql: Any, is_async: bool, tmp_path: Path
+) -> None:
+    earlier = Pair("7180de2a", tmp_path).run(observe, postgresql, is_async, is_earlier=True)
+    for view in VIEWS:
+        for story, names in stale[view].items():
+            login, _ = story.split("/")
+            assert set(names) <= {*earlier[view][story], *FILTERED.get(login, ())}, (view, story)
