@@ -58,9 +58,8 @@ class Reader:
         found = self._fetch_items(rows, sql, rows.key(key))
         if found or rows is not ROWS:
             return found[0] if found else None
-        for decision in self._read_groups_around(key, _GROUP_FLAGS):
-            if decision.txid == key:
-                return decision
+        if (decision := self._find_in_groups(key)) is not None:
+            return decision
         found = self._fetch_items(rows, sql, rows.key(key))  # a write may have moved it out of its group meanwhile
         return found[0] if found else None
 
@@ -131,6 +130,24 @@ class Reader:
         floor = b"" if len(newest) < keep else bytes(newest[-1].txid)
         pinned = self._fetch_items(rows, f"{_SELECT} {rows.many.pinned} AND txid < ? ORDER BY txid DESC", (floor,))
         return TableContent(fields, newest + pinned, floor, older)
+
+    def _find_in_groups(self, txid: bytes) -> Decision | None:
+        """Return the decision of ``txid`` if a grouped row has it.
+
+        Txids with one timestamp fill many groups whose ranges overlap, and decoding all of them would be slow. So a
+        group is decoded only if it contains the txid's bytes, or if it is damaged and must be reported.
+        """
+        condition, parameters = group_lookup_sql(txid)
+        for row in self._fetch_rows(f"{_SELECT} {condition}", parameters):
+            _, _, record, _ = row
+            with contextlib.suppress(*DECODE_ERRORS):
+                if txid not in record and ROWS.is_right(*row):
+                    continue
+            decisions: list[Decision] = self._verify_and_unpack(ROWS, decode_decisions, row)
+            for decision in decisions:
+                if decision.txid == txid:
+                    return decision
+        return None
 
     def _read_groups_around(self, txid: bytes, flags: Container[int]) -> list[Decision]:
         """Return all decisions in the grouped rows whose txid range includes ``txid``.

@@ -11,6 +11,7 @@ import threading
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -28,7 +29,7 @@ from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.storage.reader import Reader
 from raftcoord.storage.records import INDEX_MAX
 from raftcoord.storage.write import Extent, extent_after
-from raftcoord.types import Verdict, txid_lower_bound
+from raftcoord.types import TxId, Verdict, txid_lower_bound
 from tests.storage.sample_data import (
     BINDINGS,
     START_MS,
@@ -425,16 +426,25 @@ def test_retention_does_not_rewrite_damaged_group(tmp_path: Path, damaged: str) 
     db.close()
 
 
+def test_lookup_decodes_only_the_group_that_has_the_txid(tmp_path: Path) -> None:
+    db, made, start_ms = a_group_of_decisions(tmp_path)
+    between = TxId.new(start_ms + 5, b"\xff" * 10)
+    with patch("raftcoord.storage.reader.decode_decisions", side_effect=AssertionError):
+        assert db.decision(between) is None
+    assert db.decision(made[-1].txid) == made[-1]
+    db.close()
+
+
 def test_lookup_finds_concurrently_ungrouped_decision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     db, made, start_ms = a_group_of_decisions(tmp_path)
-    look_in_groups = Reader._read_groups_around
+    look_in_groups = Reader._find_in_groups
 
-    def after_a_write(reader: Reader, *arguments: Any) -> list[Decision]:
-        monkeypatch.setattr(Reader, "_read_groups_around", look_in_groups)
+    def after_a_write(reader: Reader, *arguments: Any) -> Decision | None:
+        monkeypatch.setattr(Reader, "_find_in_groups", look_in_groups)
         db.write(write(changes=moved(start_ms + 19), applied=(4, 1)))
         return look_in_groups(reader, *arguments)
 
-    monkeypatch.setattr(Reader, "_read_groups_around", after_a_write)
+    monkeypatch.setattr(Reader, "_find_in_groups", after_a_write)
     assert db.decision(made[19].txid) == made[19]
     db.close()
 
