@@ -303,7 +303,7 @@ def explain_key(key: str, scope: str | None, config: Config, output: Output) -> 
         found = [each._replace(attempts=[_fetch_outcome(row, each, config) for row in each.attempts]) for each in found]
     nothing = (
         f"the key {key!r} is not stored: it was never used, has expired, or its transaction has not reached a step or "
-        "its commit"
+        "its commit. For the key of a submit, add --created-ms"
     )
     text = "\n".join(line for each in found for line in _format_history(key, each))
     output.print_result({"key": key, "requests": [each.to_json() for each in found]}, text or nothing)

@@ -21,6 +21,7 @@ from raftcoord_cli.options import FiniteFloatRange, Output, connect, with_cluste
 from raftcoord_cli.reports import ProgressBar
 
 if TYPE_CHECKING:
+    from raftcoord.client.transport.attempts import SubmitKey
     from raftcoord.config import Config
     from raftcoord.types import NoOutcome, Outcome, TxId
 
@@ -44,6 +45,9 @@ _EXIT_CODE_LABELS: Final = {
 
 The command exits with the first code in this order that any line produced.
 """
+_COMMITTED: Final = "committed"
+_UNFINISHED: Final = "unfinished"
+"""The label for a key without an outcome. It may have had attempts, so "not attempted" would be wrong."""
 
 
 @click.command()
@@ -59,6 +63,18 @@ The command exits with the first code in this order that any line produced.
     "--txid",
     help="The transaction's id: a UUIDv7 as 32 hex digits. A transaction with a given id runs at most once. "
     "[default: a new id]",
+)
+@click.option(
+    "--key",
+    help="An idempotency key. Temporary aborts are retried, and the request commits at most once, however often "
+    "you run the command.",
+)
+@click.option(
+    "--created-ms",
+    type=int,
+    metavar="MILLISECONDS",
+    help='The creation time, in Unix milliseconds, for each key that has no "created_ms". Pass the same value '
+    "when you repeat the command, because another time runs the request again.",
 )
 @click.option(
     "--wait",
@@ -87,6 +103,8 @@ def submit(
     file: IO[str],
     timeout: float,
     txid: str | None,
+    key: str | None,
+    created_ms: int | None,
     wait: str,
     locks: tuple[str, ...],
     many: bool,
@@ -114,10 +132,15 @@ def submit(
     Exit code 0: committed; 3: aborted, and nothing was changed; 4: in doubt, and the message includes the command that
     shows the outcome.
 
+    With --many, give each line a "key" and a "created_ms" next to "branches" or "steps". If the command is interrupted,
+    run it again: it runs each remaining line once, and reports the outcomes of the others. A line with a "txid" instead
+    runs at most once, but stays aborted after a failure. A line with neither runs again each time.
+
+    \b
+    {"key": "order-4711", "created_ms": 1798761600000, "branches": {...}}
+
     With --many the exit code is 0 if all transactions committed. Otherwise, the first code that applies is used: 4 if
-    any is in doubt, 5 if any was not attempted, 2 if any was refused, and 3 if any was aborted. If lines have a "txid"
-    next to "branches", you can submit the same file again: finished transactions do not run again, and their outcomes
-    are reported.
+    any is in doubt, 5 if any was not attempted or is unfinished, 2 if any was refused, and 3 if any was aborted.
     """
     from raftcoord.client.transport.requests import RECOVERED_MESSAGE
     from raftcoord.errors import DecisionLost, Unavailable
@@ -126,36 +149,60 @@ def submit(
     if many:
         if txid is not None:
             raise click.UsageError('--txid applies to a single transaction; with --many, add a "txid" to each line')
+        if key is not None:
+            raise click.UsageError('--key applies to a single transaction; with --many, add a "key" to each line')
         if locks:
             raise click.UsageError('--lock applies to a single transaction; with --many, add "locks" to each line')
         return _submit_all(
-            _TransactionReader(file), {"concurrency": concurrency, "timeout": timeout, "wait": wait}, config, output
+            _TransactionReader(file, created_ms),
+            {"concurrency": concurrency, "timeout": timeout, "wait": wait},
+            config,
+            output,
         )
     is_saga, work, written = read_transaction(file)
-    named = {"locks": (*written, *locks)} if written or locks else {}
+    named: dict[str, Any] = {"locks": (*written, *locks)} if written or locks else {}
     if is_saga and named:
         raise click.UsageError(
             "a saga cannot hold locks; to hold a lock, run the saga with: raftcoord lock run NAME -- raftcoord submit "
             "--wait completed FILE"
         )
-    chosen = TxId.new() if txid is None else TxId.parse(txid)
-    awaited = "the locks and " * bool(named) + ("the saga's steps" if is_saga else "the participants' votes")
+    if key is None and created_ms is None:
+        named["txid"] = TxId.new() if txid is None else TxId.parse(txid)
+        advice = f"check with: raftcoord txn resolve {named['txid']}"
+    elif txid is None:
+        named["key"], named["created_ms"] = parse_key_options(key, created_ms)
+        advice = "run the same command again to finish it"
+    else:
+        raise click.UsageError("--txid cannot be combined with --key or --created-ms")
+    awaited = "the locks and " * ("locks" in named) + ("the saga's steps" if is_saga else "the participants' votes")
     awaited += " and acknowledgements" * (wait == "completed")
     notice = f"waiting for a majority of the nodes and for {awaited} (timeout: {timeout:g} s)"
     try:
         with _print_if_slow(notice, output), connect(config, "submit") as client:
-            outcome = (client.saga if is_saga else client.submit)(
-                work, txid=chosen, timeout=timeout, wait=wait, **named
-            )
+            outcome = (client.saga if is_saga else client.submit)(work, timeout=timeout, wait=wait, **named)
     except KeyboardInterrupt as interrupt:
-        interrupt.add_note(f"the transaction may have been decided; check with: raftcoord txn resolve {chosen}")
+        interrupt.add_note(f"the transaction may have been decided; {advice}")
         raise
     except DecisionLost:
-        if txid is None:  # the txid is new, so its decision cannot be lost
+        if txid is None and key is None:  # the txid is new, so its decision cannot be lost
             raise Unavailable(RECOVERED_MESSAGE) from None
         raise
     output.print_outcome(_outcome_json(outcome), _format_outcome(outcome))
     return 0 if outcome.committed else ABORTED
+
+
+def parse_key_options(key: str | None, created_ms: int | None) -> SubmitKey:
+    """Return the key that --key and --created-ms give."""
+    from raftcoord.client.transport.attempts import SubmitKey
+
+    if key is None:
+        raise click.UsageError("--created-ms requires --key")
+    if created_ms is None:
+        raise click.UsageError(
+            "--key requires --created-ms, the request's creation time in Unix milliseconds. The key and the time "
+            "together identify the request, so always pass the same time"
+        )
+    return SubmitKey.validate(key, created_ms)
 
 
 @contextmanager
@@ -198,7 +245,9 @@ def _format_outcome(outcome: Outcome, shorten: Callable[[str], str] = str) -> st
 
 class _InputLine(NamedTuple):
     number: int
-    txid: TxId
+    txid: TxId | None
+    key: SubmitKey | None
+    """A line has either a txid or a key."""
     work: Any
     """The transaction's branches, or the saga's steps."""
     locks: tuple[str, ...]
@@ -214,28 +263,38 @@ class _TransactionReader:
     ``open`` holds the lines that have been read but whose transactions have no result yet.
     """
 
-    def __init__(self, file: IO[str]) -> None:
+    def __init__(self, file: IO[str], created_ms: int | None) -> None:
         self._file = file
         self._name = _display_name(file)
+        self._created_ms = created_ms
+        self._has_txids = False
+        self._has_unnamed_lines = False
         self.open: deque[_InputLine] = deque()
         self.count: int | None = None
         if file.seekable():
-            given: dict[TxId, int] = {}
-            self.count = sum(1 for _ in self._parse_lines(given))
+            self.count = sum(1 for _ in self._parse_lines({}))
             file.seek(0)
             if not self.count:
                 _raise_config_error(f"{self._name} is empty; each line must contain a transaction, such as {_EXAMPLE}")
 
-    def __iter__(self) -> Iterator[tuple[TxId, Any, tuple[str, ...]]]:
+    def __iter__(self) -> Iterator[tuple[TxId | SubmitKey | None, Any, tuple[str, ...]]]:
         for line in self._parse_lines():
             self.open.append(line)
-            yield line.txid, line.work, line.locks
+            yield line.key or line.txid, line.work, line.locks
 
-    def _parse_lines(self, given: dict[TxId, int] | None = None) -> Iterator[_InputLine]:
+    def describe_repeat(self) -> str:
+        """Return what running the same command again would do."""
+        if self._has_unnamed_lines:
+            return 'running the command again would repeat every line without a "key" or "txid", even if it committed'
+        if self._has_txids:
+            return 'lines with a "txid" can be submitted again, but the aborted ones stay aborted'
+        return "run the same command again to finish the remaining lines"
+
+    def _parse_lines(self, given: dict[TxId | str, int] | None = None) -> Iterator[_InputLine]:
         """Yield the transaction on each non-blank line. Raises ConfigError for an invalid line.
 
-        Pass a dict as ``given`` to detect repeated txids. The method fills the dict with the line number of each txid
-        in the file. It rejects a repeated txid, because the second transaction with that txid would never run.
+        Pass a dict as ``given`` to detect repeated txids and keys. The method fills the dict with the line number of
+        each one. It rejects a repeat, because that transaction would never run.
         """
         from raftcoord.errors import LocalProtocolError
         from raftcoord.types import TxId
@@ -251,17 +310,49 @@ class _TransactionReader:
                             f"brackets and the commas between them: {_EXAMPLE}"
                         )
                     value = _parse_json(text, self._name, number)
-                    written = value.pop("txid", None) if isinstance(value, dict) else None
+                    txid, key = self._pop_name(value) if isinstance(value, dict) else (None, None)
                     _, work, locks = _parse_transaction(value, f"{self._name}:{number}")
-                    txid = TxId.new() if written is None else TxId.parse(written)
-                    if written is not None and given is not None and given.setdefault(txid, number) != number:
+                    name = txid if key is None else key.key
+                    if name is None:
+                        self._has_unnamed_lines = True
+                        txid = TxId.new()
+                    elif given is not None and given.setdefault(name, number) != number:
+                        field = "txid" if key is None else "key"
                         _raise_config_error(
-                            f"{self._name}:{number}: line {given[txid]} already uses this txid; each txid must be "
-                            "unique"
+                            f"{self._name}:{number}: line {given[name]} already uses this {field}; each {field} must "
+                            "be unique"
                         )
-                    yield _InputLine(number, txid, work, locks)
+                    yield _InputLine(number, txid, key, work, locks)
         except LocalProtocolError as error:
             _raise_config_error(f"{self._name}:{number}: {error}")
+
+    def _pop_name(self, line: dict[str, Any]) -> tuple[TxId | None, SubmitKey | None]:
+        """Remove the txid or the key from a parsed line, and return it."""
+        from raftcoord.client.transport.attempts import SubmitKey
+        from raftcoord.errors import LocalProtocolError
+        from raftcoord.types import TxId
+
+        txid = line.pop("txid", None)
+        has_key = "key" in line or "created_ms" in line
+        if txid is not None:
+            if has_key:
+                raise LocalProtocolError('"txid" cannot be combined with "key" or "created_ms"')
+            self._has_txids = True
+            return TxId.parse(txid), None
+        if not has_key and self._created_ms is None:
+            return None, None
+        key = line.pop("key", None)
+        created_ms = line.pop("created_ms", None)
+        if created_ms is None:
+            created_ms = self._created_ms
+        if key is None:
+            raise LocalProtocolError('the line has no "key", so a creation time cannot make it safe to repeat; add one')
+        if created_ms is None:
+            raise LocalProtocolError(
+                'the key needs its creation time in Unix milliseconds. Add "created_ms" to the line, or pass '
+                "--created-ms, and use the same time whenever you submit the file"
+            )
+        return None, SubmitKey.validate(key, created_ms)
 
 
 class _ReasonCounter:
@@ -291,29 +382,42 @@ class _ReasonCounter:
 def _submit_all(lines: _TransactionReader, options: dict[str, Any], config: Config, output: Output) -> int:
     """Run all transactions in ``lines``. Returns the exit code."""
     began = time.monotonic()
-    ended, reasons = Counter[int](), _ReasonCounter()
+    codes: set[int] = set()
+    ended = Counter[str]()
+    reasons = _ReasonCounter()
+    is_unfinished = False
     try:
         with ProgressBar(output, lines.count) as bar, connect(config, "submit") as client:
             for result in client.submit_many(lines, **options):
                 line = lines.open.popleft()
                 code, value, text = _classify_result(line, result, partial(reasons.shorten, line.number))
-                ended[code] += 1
+                codes.add(code)
+                ended[_get_label(line, code)] += 1
+                # For a key, a refusal is final. Other lines get the warning about a repeat after any failure.
+                is_unfinished |= code != 0 if line.key is None else code in (IN_DOUBT, UNAVAILABLE)
                 if output.as_json:
-                    output.print_line({"line": line.number, **value}, "")
+                    key = {} if line.key is None else line.key._asdict()
+                    output.print_line({"line": line.number, **key, **value}, "")
                 elif code:
                     bar.print_line(f"line {line.number}: {text}")
                 bar.step(_format_totals(ended, None))
     except BaseException as error:
-        more = (
-            f', and {len(lines.open)} more may have been decided: raftcoord txn ls; lines with a "txid" can be '
-            "submitted again"
-        )
-        error.add_note(_format_totals(ended, lines.count) + more * bool(lines.open))
+        more = f", and {len(lines.open)} more may have been decided: raftcoord txn ls" if lines.open else ""
+        error.add_note(_format_totals(ended, lines.count) + more)
+        if ended or lines.open:
+            error.add_note(lines.describe_repeat())
         raise
+    advice = f"; {lines.describe_repeat()}" if is_unfinished else ""
     output.print_progress(
-        f"{_format_totals(ended, lines.count)}, in {time.monotonic() - began:.1f} s{reasons.summary()}"
+        f"{_format_totals(ended, lines.count)}, in {time.monotonic() - began:.1f} s{advice}{reasons.summary()}"
     )
-    return next((code for code in _EXIT_CODE_LABELS if ended[code]), 0)
+    return next((code for code in _EXIT_CODE_LABELS if code in codes), 0)
+
+
+def _get_label(line: _InputLine, code: int) -> str:
+    if code == UNAVAILABLE and line.key is not None:
+        return _UNFINISHED
+    return _EXIT_CODE_LABELS.get(code, _COMMITTED)
 
 
 def _classify_result(
@@ -328,17 +432,19 @@ def _classify_result(
     error = result.error
     code = exit_code(error)
     details = {"kind": type(error).__name__, "message": str(error), "exit_code": code}
+    txid = line.txid or getattr(error, "txid", None)
     return (
         code,
-        {"txid": str(line.txid), "error": details},
-        f"{_EXIT_CODE_LABELS[code]}: {shorten(sanitize(error, 1000))}",
+        {"txid": None if txid is None else str(txid), "error": details},
+        f"{_get_label(line, code)}: {shorten(sanitize(error, 1000))}",
     )
 
 
-def _format_totals(ended: Counter[int], count: int | None) -> str:
+def _format_totals(ended: Counter[str], count: int | None) -> str:
     of = "" if count is None else f" of {count:,}"
-    others = "".join(f", {ended[code]:,} {called}" for code, called in _EXIT_CODE_LABELS.items() if ended[code])
-    return f"{ended[0]:,}{of} committed{others}"
+    labels = (_UNFINISHED, *_EXIT_CODE_LABELS.values())
+    others = "".join(f", {ended[label]:,} {label}" for label in labels if ended[label])
+    return f"{ended[_COMMITTED]:,}{of} committed{others}"
 
 
 # -- reading ------------------------------------------------------------------------------------------------------
@@ -354,7 +460,10 @@ def read_transaction(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
     _check_encoding(text, name)
     if not text.strip():
         _raise_config_error(f"{name} is empty; expected a transaction, such as {_EXAMPLE}")
-    return _parse_transaction(_parse_json(text, name), name)
+    value = _parse_json(text, name)
+    if isinstance(value, dict) and "key" in value:
+        _raise_config_error(f'{name}: "key" is read only with --many; add that option, or use --key and --created-ms')
+    return _parse_transaction(value, name)
 
 
 def _parse_transaction(value: object, where: str) -> tuple[bool, Any, tuple[str, ...]]:

@@ -24,6 +24,7 @@ from raftcoord_cli.options import (
     with_yes,
 )
 from raftcoord_cli.reports import format_explanation, sanitize_line
+from raftcoord_cli.submit import parse_key_options
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -89,11 +90,21 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
 
 
 @txn.command()
-@click.argument("txid")
+@click.argument("txid", required=False)
+@click.option("--key", help="Show the latest attempt of the submit with this key. Use this option instead of TXID.")
+@click.option("--created-ms", type=int, metavar="MILLISECONDS", help="With --key, the time that the submit passed.")
 @click.option("--node", metavar="NAME", shell_complete=complete_member_name, help="Ask only this node.")
 @click.option("--all-nodes", is_flag=True, help="Print one row for each node, including nodes that are down.")
 @with_cluster
-def show(txid: str, node: str | None, all_nodes: bool, config: Config, output: Output) -> int:
+def show(
+    txid: str | None,
+    key: str | None,
+    created_ms: int | None,
+    node: str | None,
+    all_nodes: bool,
+    config: Config,
+    output: Output,
+) -> int:
     """Show the outcome of a transaction, its votes, and missing acknowledgements.
 
     The node that ran the transaction keeps the votes until it is restarted or has run a few thousand more. After that,
@@ -104,6 +115,11 @@ def show(txid: str, node: str | None, all_nodes: bool, config: Config, output: O
 
     Exit code 0: a node returned the state, whichever it is; 5: no node that was asked returned it.
     """
+    has_key = key is not None or created_ms is not None
+    if has_key == (txid is not None):
+        raise click.UsageError("specify either TXID, or --key and --created-ms")
+    if txid is None:
+        txid = _find_latest_attempt(key, created_ms, config, output)
     if all_nodes:
         if node is not None:
             raise click.UsageError("--node cannot be combined with --all-nodes")
@@ -118,6 +134,26 @@ def show(txid: str, node: str | None, all_nodes: bool, config: Config, output: O
         details = client.why(txid)
     _print_transaction(found, details.votes, damages, output, hint=_other_cluster_hint(details))
     return 0
+
+
+def _find_latest_attempt(key: str | None, created_ms: int | None, config: Config, output: Output) -> str:
+    """Return the txid of a submit's latest attempt, which may still be running."""
+    from raftcoord.errors import AbortCause
+    from raftcoord.types import State
+
+    parsed = parse_key_options(key, created_ms)
+    number = 0
+    with connect(config, "txn") as client:
+        answer = client.status(parsed.txid(0))
+        while answer.cause not in (None, AbortCause.VOTED_NO):
+            number += 1
+            following = client.status(parsed.txid(number))
+            if following.state is State.UNDECIDED and not client.why(following.txid).timeline:
+                break
+            answer = following
+    if answer.cause is not None and answer.cause.retryable:
+        output.print_progress("This abort is temporary. To finish the request, submit it with the same key and time.")
+    return str(answer.txid)
 
 
 def _show_on_node(given: str, node: str, config: Config, output: Output) -> None:
@@ -243,22 +279,38 @@ def _print_transaction(
     "--key", help="Show the attempts, steps, undos and tasks for this idempotency key. Use this option instead of TXID."
 )
 @click.option("--scope", help="With --key, show only this scope, such as a user id. [default: all]")
+@click.option(
+    "--created-ms",
+    type=int,
+    metavar="MILLISECONDS",
+    help="With --key, explain the latest attempt of the submit that passed this time.",
+)
 @with_cluster
-def why(txid: str | None, key: str | None, scope: str | None, config: Config, output: Output) -> None:
+def why(
+    txid: str | None, key: str | None, scope: str | None, created_ms: int | None, config: Config, output: Output
+) -> None:
     """Explain the state of a transaction, and what to do.
 
     The timeline comes from all nodes. Each node keeps its last few thousand transactions until it restarts, or more
     with past_mib in cluster.yaml. All times are UTC. With RAFTCOORD_URL=none, the command reads the request's
     attempts and jobs from the database.
     """
-    if key and txid is None:
-        explain_key(key, scope, config, output)
-        return
-    if txid is None or key is not None or scope is not None:
-        raise click.UsageError("specify either TXID or --key; --scope can be used only with --key")
-    from raftcoord.errors import LocalProtocolError
+    from raftcoord.errors import LocalProtocolError, RaftcoordError
     from raftcoord.types import State, TxId
 
+    if created_ms is not None:
+        if txid is not None or scope is not None:
+            raise click.UsageError("--created-ms cannot be combined with TXID or --scope")
+        txid = _find_latest_attempt(key, created_ms, config, output)
+    elif key and txid is None:
+        try:
+            explain_key(key, scope, config, output)
+        except RaftcoordError as error:
+            error.add_note("for the key of a submit, add --created-ms")
+            raise
+        return
+    elif txid is None or key is not None or scope is not None:
+        raise click.UsageError("specify either TXID or --key; --scope can be used only with --key")
     try:
         parsed = TxId.parse(txid)
     except LocalProtocolError as error:

@@ -15,7 +15,9 @@ from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord.api import fields
 from raftcoord.client.locks import ClientLocks
+from raftcoord.client.transport.attempts import SubmitKey
 from raftcoord.client.transport.background import BackgroundLoop
+from raftcoord.client.transport.deadlines import validate_attempts
 from raftcoord.client.txn.locks import LockOwner
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.types import NoOutcome, Outcome, Payload, TxId
@@ -26,9 +28,9 @@ CONCURRENCY_MAX: Final = 1000
 
 Submittable = Mapping[str, Payload] | list[Mapping[str, Payload]]
 """The payloads for ``submit``, or a list of saga steps."""
-Transactions = Iterable[
-    Submittable | tuple[TxId | str | None, Submittable] | tuple[TxId | str | None, Mapping[str, Payload], Sequence[str]]
-]
+Name = TxId | str | tuple[str, int] | None
+"""A txid, or a key and its ``created_ms``."""
+Transactions = Iterable[Submittable | tuple[Name, Submittable] | tuple[Name, Mapping[str, Payload], Sequence[str]]]
 
 
 class Submitter(Protocol):
@@ -47,7 +49,9 @@ _B = TypeVar("_B", bound=asyncio.Future[Any] | Future[Any])
 class BatchSubmitter:
     """Submits transactions, at most ``concurrency`` at a time."""
 
-    def __init__(self, client: Submitter, locks: ClientLocks, concurrency: int, timeout: float, wait: str) -> None:
+    def __init__(
+        self, client: Submitter, locks: ClientLocks, concurrency: int, timeout: float, wait: str, attempts: int | None
+    ) -> None:
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
             raise LocalProtocolError(
                 f"concurrency must be an integer from 1 to {CONCURRENCY_MAX}, got {concurrency!r:.60}"
@@ -57,6 +61,7 @@ class BatchSubmitter:
         self._concurrency = concurrency
         self._timeout = fields.validate_seconds(timeout)
         self._wait = fields.WAIT.give(wait)
+        self._attempts = None if attempts is None else validate_attempts(attempts)
 
     async def results(self, transactions: Transactions) -> AsyncIterator[Outcome | NoOutcome]:
         """Yield the results in input order, for AsyncClient."""
@@ -119,6 +124,12 @@ class BatchSubmitter:
                 )
             if named:
                 self._locks.share_lock_owner(flow, named["locks"])
+            # Options are passed only if they are used, because a subclass's ``submit`` may not accept them.
+            if self._attempts is not None:
+                named["attempts"] = self._attempts
+            if isinstance(txid, tuple) and len(txid) == 2:
+                named["key"], named["created_ms"] = SubmitKey.validate(*txid)
+                txid = None
             return await submit(payloads, txid=txid, timeout=self._timeout, wait=self._wait, **named)
         except RaftcoordError as error:
             return NoOutcome(error)

@@ -9,6 +9,7 @@ store a creation time with the key, as message queues do.
 - If the time is too far ahead of the nodes' clocks, the nodes reject the txid and run nothing.
 
 An abort is permanent too. A retry needs a new txid, and may start only after the previous one is recorded as ABORTED.
+transport/attempts.py does that. ``txid_for`` must never change, because a repeat finds the earlier attempts with it.
 """
 
 from __future__ import annotations
@@ -25,13 +26,16 @@ _TIMESTAMP_MS_MAX: Final = (1 << 48) - 1
 
 
 def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
-    """Derive a txid from a key, so that the same work runs only once even if it is submitted repeatedly.
+    """Return the txid of one attempt of a key.
+
+    ``submit`` derives its txids in this way if you pass it ``key`` and ``created_ms``. Prefer that to your own retries,
+    because it also waits until the participants have released the previous attempt.
 
     Args:
         key: A string that identifies the work uniquely within the cluster.
         created_ms: The stored creation time of the key, in Unix milliseconds. Do not pass the current time: a retry
             would get a different txid, and the work would run twice.
-        attempt: The attempt number, starting at 0. Increment it to retry after an abort.
+        attempt: The attempt number, starting at 0.
 
     Example:
         txid = txid_for(f"pay order {order.id}", created_ms=order.created_ms)

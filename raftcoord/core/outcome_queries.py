@@ -399,7 +399,13 @@ def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUse
     """
     names = ", ".join(decision.branches) or "no branches"
     recorded = f"{decision.state.name}, with {names}, in entry {decision.index} of term {decision.term}"
-    if decision.digest is not None and digest:
+    is_other = decision.digest is not None and bool(digest)
+    if is_other and decision.verdict is Verdict.COMMIT:
+        text = (
+            f"txid {txid} was used before, by another transaction: {recorded}. If this is the same request with "
+            "changed payloads, it is done, and a new txid would run it twice. Only a different request needs a new txid"
+        )
+    elif is_other:
         text = f"txid {txid} was used before, by another transaction: {recorded}. Give this one a new txid"
     elif decision.verdict is Verdict.ABORT:
         text = f"txid {txid} was used before: {recorded}. A retry needs a new txid"

@@ -37,6 +37,7 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Query
 from raftcoord.core.releases import raise_version
 from raftcoord.core.tables.audit_log import AuditLog
+from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.version import DIGESTS_VERSION, NEWEST
@@ -48,6 +49,7 @@ from raftcoord.node.audit_log import format_invitation_entry, get_audit_formatte
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
+from raftcoord.node.repeats import CompletionWait
 from raftcoord.node.replication import ReplicatedLedger, run_query
 from raftcoord.node.reports import PARTICIPANT_REPORTS_MAX, Reports
 from raftcoord.node.sessions import Sessions
@@ -55,7 +57,7 @@ from raftcoord.node.traces import RecordedTrace, Traces
 from raftcoord.node.transactions import RequestedLocks, Submission, Transactions
 from raftcoord.telemetry.events import Postponed, Received, Refused
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import NodeName, TxId, TxnStatus, Verdict
+from raftcoord.types import NodeName, State, TxId, TxnStatus, Verdict
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -197,17 +199,35 @@ class RequestHandlers:
     def _start_transaction(
         self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool
     ) -> None:
-        txid, replica = request.txid, self._replica
+        txid = request.txid
+        replica = self._replica
+        deadline = self._transactions.timers.time() + request.timeout_ms / 1000
+
+        def answer_repeat(decision: Decision) -> None:
+            respond = partial(answer, outcome_queries.status_of_decision(decision))
+            if request.wait == fields.COMPLETED:
+                delivery = self._transactions.delivery
+                CompletionWait(delivery, decision, request.payloads, caller, deadline, respond).poll()
+            else:
+                respond()
+
+        def on_outcome(result: DecideResult) -> None:
+            if request.digest and not result.first and result.state is State.ABORTED:
+                assert result.decision is not None
+                answer_repeat(result.decision)  # a duplicate at another node may have asked more participants
+            else:
+                answer(outcome_queries.status_of_result(txid, result, replica))
 
         def on_txid_used(result: DecideResult) -> None:
             assert result.decision is not None  # a forgotten txid is not reported as used
-            is_same = outcome_queries.is_same_transaction(result.decision, request.digest, replica)
-            other = outcome_queries.txid_used_error(txid, result.decision, request.digest)
-            answer(outcome_queries.status_of_decision(result.decision) if is_same else other)
+            if outcome_queries.is_same_transaction(result.decision, request.digest, replica):
+                answer_repeat(result.decision)
+            else:
+                answer(outcome_queries.txid_used_error(txid, result.decision, request.digest))
 
         decision = replica.ledger.decision(txid)
         if decision is not None and outcome_queries.is_same_transaction(decision, request.digest, replica):
-            answer(outcome_queries.status_of_decision(decision))
+            answer_repeat(decision)
             return
         running, now_ms = self._transactions.running, self._env.wall_ms()
         outcome_queries.check_new_txid(replica, txid, running, now_ms, self._clocks, request.digest)
@@ -226,7 +246,7 @@ class RequestHandlers:
                 request.timeout_ms,
                 request.wait == fields.COMPLETED,
                 request.digest if request.digest and replica.ledger.version >= DIGESTS_VERSION else None,
-                lambda result: answer(outcome_queries.status_of_result(txid, result, replica)),
+                on_outcome,
                 on_txid_used,
                 lambda: answer(InDoubt(txid, outcome_queries.UNCONFIRMED_REASON)),
                 answer,

@@ -43,6 +43,12 @@ _warned: Final[set[tuple[str, str]]] = set()
 
 DEFINITIONS_MAX: Final = 1_024
 """The maximum number of definitions kept per name. An application may call a factory in every request."""
+_LATER_OPTIONS: Final = {
+    "submit": ("key", "created_ms", "attempts"),
+    "saga": ("key", "created_ms", "attempts"),
+    "submit_many": ("attempts",),
+}
+"""The options that the clients' methods have gained since 0.8. Hashes omit them, so that stored jobs still match."""
 _DEPTH_MAX: Final = 6
 _HELPER_DEPTH_MAX: Final = 2
 _VALUES_MAX: Final = 2_000
@@ -484,6 +490,9 @@ def _get_referents(value: Any) -> dict[str, Any]:
         code = value.__code__
         names = reversed(code.co_varnames[: code.co_argcount])
         parts = dict(zip(names, reversed(value.__defaults__ or ()), strict=False)) | (value.__kwdefaults__ or {})
+        if str(value.__globals__.get("__name__")).startswith("raftcoord.client."):
+            for name in _LATER_OPTIONS.get(code.co_name, ()):
+                parts.pop(name, None)
         for name, cell in zip(code.co_freevars, value.__closure__ or (), strict=True):
             with suppress(ValueError):  # the variable is assigned later
                 parts[name] = cell.cell_contents

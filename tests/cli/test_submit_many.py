@@ -61,7 +61,7 @@ def test_repeated_reason_is_shown_once_and_counted(tmp_path: Path, node: Scripte
     same = "same reason as line 1"
     assert [line.partition(" by bank-a: ")[2] for line in shown] == [down, "sold out", same, "sold out", same]
     assert summary.startswith("1 of 6 committed, 5 aborted, in ")
-    assert summary.endswith(" s; most frequent reasons: line 1 (3 lines), line 3 (2 lines)")
+    assert summary.endswith("; most frequent reasons: line 1 (3 lines), line 3 (2 lines)")
     values = [json.loads(line) for line in submit(tmp_path, node, *lines, options=("-o", "json")).stdout.splitlines()]
     assert [value["reason"] for value in values] == [down, "", "sold out", down, "sold out", down]
 

@@ -46,10 +46,18 @@ for kind in raftcoord.Client, raftcoord.AsyncClient:
         show(f"{kind.__name__}.{name}", [getattr(kind, name)])
 """
 
+SINCE_0_8 = """
+for kind in raftcoord.Client, raftcoord.AsyncClient:
+    for name in "submit", "saga", "submit_many":
+        show(f"{kind.__name__}.{name}", [getattr(kind, name)])
+"""
+
 
 @pytest.mark.slow("it compiles another release")
 @pytest.mark.parametrize(
-    ("commit", "program"), [("0701c22b", PROGRAM), ("c087821b", PROGRAM + SINCE_0_5)], ids=["0.4", "0.5"]
+    ("commit", "program"),
+    [("0701c22b", PROGRAM), ("c087821b", PROGRAM + SINCE_0_5), ("ec4f9613", PROGRAM + SINCE_0_5 + SINCE_0_8)],
+    ids=["0.4", "0.5", "0.8"],
 )
 def test_captured_hashes_match_release(tmp_path: Path, commit: str, program: str) -> None:
     def hashes(source: Path) -> list[str]:

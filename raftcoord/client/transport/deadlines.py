@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.api.fields import DefaultTimeout
+from raftcoord.errors import LocalProtocolError
 from raftcoord.rpc.codes import ISOLATED, SILENT, RpcError
 from raftcoord.rpc.connection import PING, Connection
 from raftcoord.rpc.keepalive import QUIET_S, MustLeave
@@ -21,7 +22,7 @@ TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 """The default timeout of a call (s)."""
 
 ATTEMPTS: Final = 5
-"""The default number of attempts of ``client.run``."""
+"""The default number of attempts of ``client.run``, and of a submit with a key."""
 
 GRACE_S: Final = limits.GRACE_MS_DEFAULT / 1000
 """The default time for which the client keeps requesting an outcome after the transaction's timeout (s)."""
@@ -134,3 +135,10 @@ class Deadlines:
 
 def _ignore_pong(_error: RpcError | None, _result: Any) -> None:
     """Ignore a ping response. The connection has already recorded its arrival time."""
+
+
+def validate_attempts(attempts: int) -> int:
+    """Return the caller's number of attempts. Raises LocalProtocolError if it is invalid."""
+    if type(attempts) is not int or attempts < 1:
+        raise LocalProtocolError(f"attempts must be an integer of at least 1, got {attempts!r:.60}")
+    return attempts

@@ -6,8 +6,9 @@ in the ledger, and an exception says whether anything may have happened (errors.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from raftcoord.api import fields, operations
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport import preflight
+from raftcoord.client.transport.attempts import RetryOptions, SubmitAttempts
 from raftcoord.client.transport.failover import SUBMIT_PING_TIMEOUT_S, Call, Failover, RequestInDoubt, attempt_timeout_s
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
@@ -72,6 +74,7 @@ class RequestExecutor:
         grace: float,
         operation: Operation[Any, TxnStatus] = operations.SUBMIT,
         locks: SubmittedLocks | None = None,
+        retries: RetryOptions | None = None,
     ) -> Outcome:
         """Submit a transaction, or a saga if ``operation`` is SAGA."""
         seconds = fields.validate_seconds(timeout)
@@ -79,25 +82,84 @@ class RequestExecutor:
         request = operation.build_request(checked, payloads, fields.to_milliseconds(seconds), wait)
         if locks is not None:
             request = request._replace(locks=locks.names, program=locks.program, flow=locks.flow)
-        if txid is not None:
+        if txid is not None or (retries is not None and retries.key is not None):
             request = operations.add_digest(request)
+        if retries is None:
+            return await self._submit_once(operation, request, seconds, grace)
+        return await self._submit_with_retries(operation, request, seconds, grace, retries)
+
+    async def _submit_with_retries(
+        self, operation: Operation[Any, TxnStatus], request: Any, seconds: float, grace: float, retries: RetryOptions
+    ) -> Outcome:
+        field = "steps" if operation is operations.SAGA else "payloads"
+        payloads = deepcopy(getattr(request, field))  # another task may reuse the caller's objects before a retry
+        participants = list(payloads)
+        sent_at = 0.0
+
+        async def send(txid: TxId | None) -> Outcome:
+            nonlocal sent_at
+            sent_at = self._nodes.runtime.time()
+            attempt = request._replace(txid=txid or self._new_txid(), **{field: payloads})
+            return await self._submit_once(operation, attempt, seconds, grace)
+
+        attempts = SubmitAttempts(self, self._nodes, send, participants, seconds)
+        if retries.key is None:
+            return await attempts.run_without_key(retries.attempts)
+        outcome = await attempts.run_with_key(retries.key, retries.attempts)
+        if request.wait == fields.COMPLETED and not outcome.committed:
+            # A duplicate at another node may have prepared a participant that the decision does not name.
+            await self.release(outcome.txid, participants, sent_at + seconds)
+        return outcome
+
+    async def _submit_once(
+        self, operation: Operation[Any, TxnStatus], request: Any, seconds: float, grace: float
+    ) -> Outcome:
+        txid = request.txid
         deadline = self._nodes.runtime.time() + seconds
-        with tracing.request_span(operation.name, checked):
+        with tracing.request_span(operation.name, txid):
             try:
                 status = await self._send_submit(operation, request, deadline, grace)
             except RequestInDoubt as lost:
-                if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
+                is_new_txid = not request.digest
+                if is_new_txid and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED_MESSAGE) from None
                 if lost.failure is codes.ISOLATED:
                     outcome = await self._resume_submit(request, lost, deadline, grace)
-                    if wait == fields.COMPLETED:
-                        branches = set(request.steps if operation is operations.SAGA else request.payloads)
-                        await self.wait_for_acks(checked, branches, deadline - self._nodes.runtime.time())
-                    return outcome
-                return await self._resolve_lost_submit(checked, request.digest, lost, deadline + grace)
+                else:
+                    outcome = await self._resolve_lost_submit(txid, request.digest, lost, deadline + grace)
+                await self._wait_if_requested(request, outcome.state, deadline)
+                return outcome
             if status.state is State.FORGOTTEN:  # sent by older nodes; the transaction may have committed
-                raise _make_forgotten_error(checked, status)
-            return _to_outcome(checked, status)
+                raise _make_forgotten_error(txid, status)
+            return _to_outcome(txid, status)
+
+    async def _wait_if_requested(self, request: Any, state: State, deadline: float) -> None:
+        """Honour ``wait="completed"`` for an outcome that no node has waited for. A failure only ends the wait."""
+        if request.wait != fields.COMPLETED:
+            return
+        participants = _list_participants(request)
+        if state is State.COMMITTED:
+            await self.wait_for_acks(request.txid, set(participants), deadline - self._nodes.runtime.time())
+        else:
+            await self.release(request.txid, participants, deadline)
+
+    async def release(self, txid: TxId, participants: Sequence[str], deadline: float) -> str | None:
+        """Deliver a recorded abort to ``participants`` in reverse order, and wait until each has applied it.
+
+        The ledger cannot show this, because an abort need not name the prepared branches. Return the participant that
+        had not applied it by ``deadline``, or None.
+        """
+        runtime = self._nodes.runtime
+        waiting = list(participants)
+        while waiting and not self._nodes.is_closed and (left_s := deadline - runtime.time()) > 0:
+            try:
+                await self.ask(operations.FINISH, (txid, (waiting[-1],)), min(left_s, limits.TIMEOUT_MS_MAX / 1000))
+                waiting.pop()
+            except LocalProtocolError:  # no time is left, or the node is too old for this request
+                break
+            except RaftcoordError:
+                await runtime.sleep(_ACK_POLL_S)
+        return waiting[-1] if waiting else None
 
     async def _resume_submit(self, request: Any, lost: RequestInDoubt, deadline: float, grace: float) -> Outcome:
         """Finish a submit whose node is isolated. Resolving it at once would abort a transaction that can commit.
@@ -164,7 +226,11 @@ class RequestExecutor:
         try:
             return await self._send_request(operation, request, deadline)
         except TxidUsed:
-            return await self._await_earlier_submit(operation, request, deadline + grace)
+            # Get the outcome before waiting for the participants, so that a failure during that wait cannot lose it.
+            undelayed = request._replace(wait=fields.DECIDED)
+            status = await self._await_earlier_submit(operation, undelayed, deadline + grace)
+        await self._wait_if_requested(request, status.state, deadline)
+        return status
 
     async def _await_earlier_submit(
         self, operation: Operation[Any, TxnStatus], request: Any, until: float
@@ -393,6 +459,10 @@ class RequestExecutor:
             return found
         why = f"resolved after {lost.link} was lost ({lost}): {found.reason}"
         return replace(found, reason=why[: limits.REASON_LENGTH_MAX])
+
+
+def _list_participants(request: operations.SubmitRequest | operations.SagaRequest) -> list[str]:
+    return list(request.steps if isinstance(request, operations.SagaRequest) else request.payloads)
 
 
 def _make_in_doubt_error(request: Any, lost: RequestInDoubt) -> InDoubt:

@@ -33,6 +33,7 @@ from typing import Any, Final, TypeVar
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
 from raftcoord.api.fields import DECIDED
+from raftcoord.client.transport.deadlines import validate_attempts
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.abort_reason import make_abort_reason
 from raftcoord.client.txn.commit import CommitProtocol, wait_until_released
@@ -68,9 +69,7 @@ class RetryPolicy:
     """Decides whether and when to retry, allowing at most ``count`` attempts."""
 
     def __init__(self, count: int, rng: random.Random) -> None:
-        if type(count) is not int or count < 1:
-            raise LocalProtocolError(f"attempts must be an integer of at least 1, got {count!r:.60}")
-        self._count = count
+        self._count = validate_attempts(count)
         self._failures = 0
         self._was_late = False
         self._rng = rng

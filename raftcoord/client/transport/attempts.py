@@ -1,0 +1,206 @@
+"""Retries a submit or saga after a temporary abort. Each attempt is a transaction with its own txid.
+
+With a key, attempt n has the txid ``txid_for(key, created_ms, n)``, so all callers of the key share their attempts.
+Nothing else is stored. These rules keep the result correct:
+
+- An attempt starts only after the previous one is recorded as ABORTED, so at most one commits. An unknown or forgotten
+  outcome ends the call.
+- The participants must also have applied that abort, because its reservations could make them vote no.
+- Every caller stops at the first commit or refusal, so all of them return the same outcome. A temporary abort is never
+  returned for a key, because a later call may commit.
+- A repeated call skips the attempts that are already recorded. It needs no participant for that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftcoord._internal.backoff import backoff
+from raftcoord.client.keys import txid_for
+from raftcoord.client.transport.deadlines import ATTEMPTS, validate_attempts
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.errors import (
+    AbortCause,
+    DecisionLost,
+    ForgottenTxid,
+    InDoubt,
+    KeyReused,
+    LocalProtocolError,
+    TxidUsed,
+    Unavailable,
+)
+from raftcoord.types import Answer, Outcome, State, TxId
+
+if TYPE_CHECKING:
+    from raftcoord.client.transport.requests import RequestExecutor
+
+_BACKOFF_S_MIN: Final = 0.1
+_BACKOFF_S_MAX: Final = 2.0
+_REPEAT_ADVICE: Final = "Submit it again with the same key and created_ms"
+
+
+class SubmitKey(NamedTuple):
+    """An idempotency key and its creation time, which together identify a request."""
+
+    key: str
+    created_ms: int
+
+    @classmethod
+    def validate(cls, key: str | None, created_ms: int | None) -> SubmitKey:
+        """Return the caller's key. Raises LocalProtocolError if a part is missing or invalid."""
+        if key is None:
+            raise LocalProtocolError("created_ms requires a key, which names the request")
+        if created_ms is None:
+            raise LocalProtocolError(
+                f"key {key!r:.60} requires created_ms, the request's stored creation time in Unix milliseconds. The "
+                "nodes delete old outcomes, and need that time to tell an old request from a new one. Do not pass the "
+                "current time, because a repeat would then run the request again"
+            )
+        txid_for(key, created_ms)
+        return cls(key, created_ms)
+
+    def txid(self, attempt: int) -> TxId:
+        """Return the txid of an attempt. The first has the number 0."""
+        return txid_for(self.key, self.created_ms, attempt)
+
+
+class RetryOptions(NamedTuple):
+    """The validated ``attempts``, ``key`` and ``created_ms`` of a call."""
+
+    attempts: int
+    key: SubmitKey | None
+
+    @classmethod
+    def parse(
+        cls, txid: TxId | str | None, key: str | None, created_ms: int | None, attempts: int | None
+    ) -> RetryOptions | None:
+        """Return the options, or None if the call has none of them."""
+        has_key = key is not None or created_ms is not None
+        if not has_key and attempts is None:
+            return None
+        if txid is not None:
+            raise LocalProtocolError(
+                "txid cannot be combined with key, created_ms or attempts, because each attempt needs its own txid. "
+                "To make the call safe to repeat, pass key and created_ms instead of txid"
+            )
+        count = ATTEMPTS if attempts is None else validate_attempts(attempts)
+        return cls(count, SubmitKey.validate(key, created_ms) if has_key else None)
+
+
+class SubmitAttempts:
+    """The attempts of one call. ``send`` submits one of them, under a new txid if it is given None."""
+
+    def __init__(
+        self,
+        executor: RequestExecutor,
+        nodes: Nodes,
+        send: Callable[[TxId | None], Awaitable[Outcome]],
+        participants: Sequence[str],
+        timeout_s: float,
+    ) -> None:
+        self._executor = executor
+        self._nodes = nodes
+        self._send = send
+        self._participants = participants
+        self._timeout_s = timeout_s
+
+    async def run_without_key(self, attempts: int) -> Outcome:
+        """Return the outcome of the last attempt."""
+        outcome = await self._send(None)
+        for retry in range(attempts - 1):
+            if not _is_temporary(outcome) or await self._release(outcome.txid) is not None:
+                break
+            await self._back_off(retry)
+            outcome = await self._send(None)
+        return outcome
+
+    async def run_with_key(self, key: SubmitKey, attempts: int) -> Outcome:
+        """Return the key's final outcome. Raises Unavailable if it has none yet."""
+        try:
+            return await self._find_final_outcome(key, attempts)
+        except ForgottenTxid as error:
+            raise ForgottenTxid(
+                f"key {key.key!r:.200} was created before the retention period, so the nodes cannot tell whether it "
+                "has committed. This call changed nothing. Check the participants' data, and submit the request with "
+                "a new key and time only if it is missing there",
+                error.txid,
+            ) from None
+        except DecisionLost:
+            raise
+        except InDoubt as error:
+            error.args = (f"the outcome of key {key.key!r:.200} is in doubt: {error.why}. {_REPEAT_ADVICE}",)
+            raise
+
+    async def _find_final_outcome(self, key: SubmitKey, attempts: int) -> Outcome:
+        number = 0
+        failures = 0
+        # A response does not show whether its abort is new. An old one must not use up the only attempt.
+        is_recorded = attempts == 1 and await self._is_decided(key.txid(0))
+        while True:
+            result = await self._send_attempt(key, number)
+            latest = number
+            # The loop in the manual of 0.8 also continued after REFUSED, and may have committed a later attempt.
+            if _is_temporary(result) or result.cause is AbortCause.REFUSED:
+                while await self._is_decided(key.txid(latest + 1)):
+                    latest += 1
+            if latest > number:
+                number = latest
+                is_recorded = True
+                continue
+            if isinstance(result, Outcome) and not _is_temporary(result):
+                return result
+
+            if not is_recorded:
+                failures += 1
+            # Even the last attempt is released, because its reservations could make other requests fail.
+            unreleased = await self._release(result.txid)
+            if unreleased is not None:
+                raise _make_unfinished_error(result, f"participant {unreleased!r} has not confirmed that abort")
+            if failures == attempts:
+                raise _make_unfinished_error(result, f"this call is at its limit of attempts ({attempts})")
+            if not is_recorded:
+                await self._back_off(failures - 1)
+            number += 1
+            is_recorded = False
+
+    async def _send_attempt(self, key: SubmitKey, number: int) -> Outcome | Answer:
+        """Return the outcome of an attempt, or the temporary abort that it had with other payloads."""
+        txid = key.txid(number)
+        try:
+            return await self._send(txid)
+        except TxidUsed:
+            other = await self._executor.status(txid, self._timeout_s)
+        if _is_temporary(other):
+            return other
+        raise KeyReused(
+            f"key {key.key!r:.200} was used with other payloads, and its transaction {txid} is {other.state}. This "
+            "call changed nothing. If it is the same request, that is its outcome. Use a new key only for a different "
+            "request"
+        )
+
+    async def _is_decided(self, txid: TxId) -> bool:
+        answer = await self._executor.status(txid, self._timeout_s)
+        return answer.state in (State.COMMITTED, State.ABORTED)
+
+    async def _release(self, txid: TxId) -> str | None:
+        deadline = self._nodes.runtime.time() + self._timeout_s
+        return await self._executor.release(txid, self._participants, deadline)
+
+    async def _back_off(self, retry: int) -> None:
+        jitter = 0.5 + self._nodes.rng.random() / 2
+        await self._nodes.runtime.sleep(backoff(retry, _BACKOFF_S_MIN, _BACKOFF_S_MAX) * jitter)
+
+
+def _is_temporary(result: Outcome | Answer) -> bool:
+    return result.cause is not None and result.cause.retryable
+
+
+def _make_unfinished_error(last: Outcome | Answer, why: str) -> Unavailable:
+    # The text omits the key and the txid, so that the lines of a file can share it.
+    error = Unavailable(
+        f"the request has no final outcome yet: its last attempt was aborted ({last.reason}), and {why}. "
+        f"{_REPEAT_ADVICE}"
+    )
+    error.txid = last.txid
+    return error
