@@ -30,31 +30,8 @@ DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py"
 """Helpers that implement a private interface, and therefore come from this release."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
-    "The top-level help lists rarely needed commands without their summaries.": (
-        "tests/cli/test_every_command.py::test_group_help_lists_full_summaries[raftcoord]",
-    ),
-    "It expects `up` to report that it starts nodes which are already running.": (
-        "tests/cli/test_bad_input.py::test_ctrl_c_in_up_command_does_not_stop_already_running_nodes",
-    ),
-    "Its scripted nodes have no response to the private request lock_token.": (
-        "tests/client/transport/test_failover.py::test_break_lock_is_not_retried",
-    ),
-    "It checks a private detail of the protocol: which connections subscribe to leader hints.": (
-        "tests/client/transport/test_leader.py::test_prefer_any_keeps_the_first_node_and_gets_no_hints",
-    ),
-    "It compares the source with that release's list of SQLAlchemy's private names.": (
-        "tests/integrations/test_private_names.py::test_private_names_are_listed_and_used_in_one_file"
-        "[raftcoord.integrations.sqlalchemy.internals-names0]",
-    ),
-    "It counts a participant's private statements, and a batch needs fewer.": (
-        "tests/participants/test_database.py::test_phases_apply_once_despite_kill_9[together-sqlite]",
-        "tests/participants/test_database.py::test_phases_apply_once_despite_kill_9[together-postgresql]",
-    ),
-    "It removes the guide's resolver and expects an empty log, but a missing resolver is logged.": (
-        "tests/databases/test_databases_page.py::test_documented_transfer_commits[transfer]",
-    ),
-    "It expects four requests with one key to run their function at once, which was a wrong result.": (
-        "tests/integrations/test_sqlalchemy_keys.py::test_duplicates_share_a_small_pool",
+    "It expects the summary of an unfinished file to omit what a repeat would do.": (
+        "tests/cli/test_submit_many.py::test_repeated_reason_is_shown_once_and_counted",
     ),
 }
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""

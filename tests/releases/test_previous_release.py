@@ -35,14 +35,16 @@ for command in sys.argv[1:]:
     except SystemExit as error:
         assert not error.code, command
 """
-RELEASE_0_5, RELEASE_0_6 = "c087821b", "35106629"
+RELEASE_0_5 = "c087821b"
+RELEASE_0_6 = "35106629"
+RELEASE_0_7 = "7180de2a"
 CALLS = [
     *(f"reserve {name}" for name in ("committed", "aborted", "commits", "aborts")),
     *("confirm committed", "cancel aborted", "confirm commits", "cancel aborts"),
 ]
 
 
-@pytest.fixture(scope="module", params=[LATEST, RELEASE_0_6, RELEASE_0_5])
+@pytest.fixture(scope="module", params=[LATEST, RELEASE_0_7, RELEASE_0_6, RELEASE_0_5])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -80,7 +82,7 @@ def test_redis_branches_are_finished_once(releases: tuple[Path, Path], tmp_path:
 
 
 @pytest.mark.slow("it starts mongod")
-@pytest.mark.parametrize("revision", [LATEST, RELEASE_0_6])
+@pytest.mark.parametrize("revision", [LATEST, RELEASE_0_7, RELEASE_0_6])
 def test_mongodb_branches_are_finished_once(
     revision: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -139,7 +141,7 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
 @pytest.mark.slow("it starts a node, a service and a caller")
 @pytest.mark.parametrize(
     "release",
-    [LATEST, *(pytest.param(each, marks=pytest.mark.nightly) for each in (RELEASE_0_6, RELEASE_0_5))],
+    [LATEST, *(pytest.param(each, marks=pytest.mark.nightly) for each in (RELEASE_0_7, RELEASE_0_6, RELEASE_0_5))],
     indirect=True,
 )
 @pytest.mark.parametrize(
