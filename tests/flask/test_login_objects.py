@@ -41,6 +41,8 @@ class Item(Base):
     cents = orm.mapped_column(sa.Integer, primary_key=True)
     cart_id = orm.mapped_column(sa.ForeignKey("carts.id"))
     labels = orm.relationship(Label)
+    label = orm.relationship(Label, uselist=False, viewonly=True)
+    notes = orm.mapped_column(MutableDict.as_mutable(sa.JSON()), default={})
 
 
 class Cart(Base):
@@ -350,14 +352,15 @@ def test_lock_keeps_the_filter_of_a_related_object(post: Post, name: str) -> Non
 
 
 @pytest.mark.parametrize("event", [lock_and_sum, fail_first_attempt])
-def test_replaced_object_has_the_attributes_of_its_predecessor(post: Post, event: Any) -> None:
+def test_related_object_keeps_its_attributes(post: Post, event: Any) -> None:
     def annotate(item: Any, _: object) -> None:
-        if "cart" not in g:
-            item.note = "gift"
+        item.note = "new" if "cart" in g else "gift"
+        item.owners = [] if "cart" in g else [orm.object_session(item).get(Cart, 1)]
 
     def view(session: Any) -> list[Any]:
         event(session)
         session.expunge_all()  # like asynchronous code, the view can then load nothing
+        assert find_item(950).owners == [g.cart]
         return [find_item(950).note, find_item(950).labels[0].name]
 
     sa.event.listen(Item, "load", annotate)
@@ -400,3 +403,39 @@ def test_commit_listener_reads_related_objects_that_the_commit_has_released(post
 
     assert post(CART, view)
     assert seen == ["sale"]
+
+
+def test_commit_listener_reads_the_values_of_the_last_commit(post: Post) -> None:
+    seen: list[Any] = []
+
+    def view(session: Any) -> None:
+        sa.event.listen(session(), "after_commit", lambda _: seen.append(find_item(950).notes))
+        for number in 1, 2:
+            session.get(Item, 950).notes = {"number": number}
+            held = session.get(Item, 950)
+            session.commit()
+            del held
+
+    post(CART, view)
+    assert seen == [{"number": 2}]
+
+
+def test_values_of_a_related_object_stay_attached_after_a_lock(post: Post) -> None:
+    def view(session: Any) -> list[Any]:
+        notes = find_item(950).notes
+        labels = find_item(950).labels
+        lock_and_sum(session)
+        notes["gift"] = True
+        labels.append(Label(name="new"))
+        return [session.scalar(sa.select(Item.notes).filter_by(cents=950)), session.query(Label).count()]
+
+    assert post(CART, view) == [{"gift": True}, 2]
+
+
+def test_lock_keeps_a_related_object_that_a_filter_has_hidden(post: Post) -> None:
+    def view(session: Any) -> bool:
+        lock_and_sum(session)
+        return find_item(950).label is None
+
+    query = CART.join(Cart.items).outerjoin(Item.label.and_(Label.name != "sale"))
+    assert post(query.options(orm.contains_eager(Cart.items).contains_eager(Item.label)), view)

@@ -94,12 +94,15 @@ class ExpiredValues:
         self._lent: list[tuple[orm.InstanceState[Any], set[str]]] = []
 
     def save(self, session: orm.Session) -> None:
-        if not all(map(_is_own, internals.get_listeners(session, "after_commit"))):
-            for state in session.identity_map.all_states():
-                values = {name: value for name, value in state.dict.items() if name in state.manager}
-                for each in loaded_objects.list_loaded_relationships(state, values):
-                    values[each.key] = [WeakObject(member) for member in loaded_objects.list_related(state, each)]
-                self.saved.setdefault(state, {}).update(values)
+        if all(map(_is_own, internals.get_listeners(session, "after_commit"))):
+            return
+        released = {state.key: values for state, values in self.saved.items() if state.obj() is None}
+        for state in session.identity_map.all_states():
+            values = {name: value for name, value in state.dict.items() if name in state.manager}
+            for each in loaded_objects.list_loaded_relationships(state, values):
+                values[each.key] = [WeakObject(member) for member in loaded_objects.list_related(state, each)]
+            # All objects for one row share their values, so that the newest ones are lent.
+            self.saved.setdefault(state, released.get(state.key, {})).update(values)
 
     def lend(self, session: orm.Session) -> None:
         """Put back the values that have not been loaded again."""
@@ -112,11 +115,13 @@ class ExpiredValues:
             missing = {name: value for name, value in saved.items() if name not in state.dict}
             self._lent.append((state, set(missing)))
             for each in loaded_objects.list_loaded_relationships(state, saved):
-                members = {member.state: member.get_or_create(session) for member in saved[each.key]}
-                pending += [(key, member) for key, member in members.items() if key not in seen]
-                seen.update(members)
+                members = [member.get_or_create(session) for member in saved[each.key]]
+                for weak in (one for member in saved[each.key] for one in (member, *member.referents)):
+                    if weak.state not in seen:
+                        seen.add(weak.state)
+                        pending.append((weak.state, weak.get_or_create(session)))
                 if missing.pop(each.key, None) is not None:
-                    relationships.append((state, each.key, list(members.values())))
+                    relationships.append((state, each.key, members))
             state.dict.update(missing)
         for state, name, related in relationships:  # last, because a dictionary's keys come from its members' columns
             loaded_objects.set_related(state, name, related)

@@ -5,19 +5,20 @@ Like internals.py, this file uses SQLAlchemy's private names. A ``state`` is an 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from sqlalchemy import orm
 from sqlalchemy.ext.mutable import Mutable
 
 from raftcoord.integrations.sqlalchemy.filters import find_filters
-from raftcoord.integrations.sqlalchemy.weak_objects import WeakObject
 
 _filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
 """Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
+_filtered_out: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
+"""The relationships to a single object that a login's filter has left empty, keyed by the owner's state."""
 
 
 class SavedObject:
@@ -29,7 +30,10 @@ class SavedObject:
         self._changes, self._backrefs = dict(state.committed_state), dict(state._pending_mutations)
         collections = (each.key for each in state.mapper.relationships if each.uselist and each.key in self.values)
         self._adapters = {name: getattr(self.values[name], "_sa_adapter", None) for name in collections}
-        self.filtered = _find_filtered_relationships(state)
+        self.filtered = set(find_filtered_collections(state))
+        self.filtered |= {name for name in self.values if _filtered.get((id(state), name)) is state}
+        self.member_keys: dict[str, list[Any]] = {}
+        """The identities of each collection's members, once they are released."""
 
     @property
     def is_reloaded(self) -> bool:
@@ -39,7 +43,8 @@ class SavedObject:
     def restore(self, names: list[str], filters: set[Any]) -> None:
         """Put back the unflushed changes, the attributes ``names`` and the expressions that are not in ``filters``."""
         state, mapper = self.state, self.state.mapper
-        expressions = (each.key for each in _list_expressions(mapper) if each not in filters)
+        columns = set(mapper.column_attrs) - filters
+        expressions = (each.key for each in columns if ("query_expression", True) in each.strategy_key)
         names = [*names, *(name for name in expressions if name in self.values and state.dict.get(name) is None)]
         for name, value in self.values.items():
             if isinstance(value, Mutable) and value == state.dict.get(name):  # the view may still change it in place
@@ -59,9 +64,18 @@ class SavedObject:
             members += (self._adapters[each.key] or []) if each.uselist else [self.values[each.key]]
         return [orm.attributes.instance_state(each) for each in members if each is not None]
 
-    def release_values(self) -> None:
-        """Drop the old values, because a lazy load does not overwrite a related object that is still in memory."""
-        self.values = dict.fromkeys(self.values)
+    def release_members(self) -> None:
+        """Drop the old values of the relationships, so that this object does not keep their members in memory."""
+        for name, adapter in self._adapters.items():
+            members = (each for each in adapter or () if each is not None)
+            self.member_keys[name] = [orm.attributes.instance_state(each).key for each in members]
+        for each in list_loaded_relationships(self.state, self.values):
+            self.values[each.key] = None
+
+    def list_unloaded(self) -> list[str]:
+        """Return the names of the attributes that were loaded when the object was saved, but are not loaded now."""
+        attributes = (*list_loaded_relationships(self.state, self.values), *self.state.mapper.column_attrs)
+        return [each.key for each in attributes if each.key in self.values and each.key not in self.state.dict]
 
     def restore_equal_collections(self) -> None:
         """Put back the collections that the view still refers to, if their members are unchanged."""
@@ -84,46 +98,10 @@ class SavedObject:
                 self.values[name]._sa_adapter, adapter.invalidated = adapter, False
 
 
-class RelatedObject(WeakObject):
-    """An object that a lock may release, with the values that only their own query could read again.
-
-    ``filters`` are those that the lock's lazy loads apply.
-    """
-
-    def __init__(self, state: Any, filters: set[Any]) -> None:
-        super().__init__(state)
-        self.members = {each.key: list_related(state, each) for each in list_loaded_relationships(state, state.dict)}
-        """The states of the objects in each loaded relationship."""
-        self._filtered = {
-            name: [each.obj() for each in self.members[name]]
-            for name in _find_filtered_relationships(state)
-            if state.mapper.relationships[name].mapper not in filters
-        }
-        expressions = (each.key for each in _list_expressions(state.mapper))
-        self._expressions = {name: state.dict[name] for name in expressions if name in state.dict}
-
-    def copy_to(self, state: Any) -> None:
-        super().copy_to(state)
-        state.dict.update(self._expressions)
-        for name, members in self._filtered.items():
-            set_related(state, name, members)
-            mark_filtered(state, name)
-
-
-def walk_related(states: Iterable[Any], seen: set[Any]) -> Iterator[Any]:
-    """Yield ``states`` and all that their loaded relationships lead to, and add them to ``seen``. Skip those in it."""
-    pending = list(states)
-    while pending:
-        state = pending.pop()
-        if state not in seen:
-            seen.add(state)
-            yield state
-            for each in list_loaded_relationships(state, state.dict):
-                pending += list_related(state, each)
-
-
 @contextmanager
-def save_loaded_objects(session: orm.Session, filters: set[Any]) -> Iterator[list[SavedObject]]:
+def save_loaded_objects(
+    session: orm.Session, filters: set[Any], *, is_login: bool = False
+) -> Iterator[list[SavedObject]]:
     """Save each object just before a query of the block can overwrite it. Saving all would slow down loops.
 
     This also marks the collections that the query loads with ``filters``, which come from ``find_filters``.
@@ -147,7 +125,10 @@ def save_loaded_objects(session: orm.Session, filters: set[Any]) -> Iterator[lis
             before = getattr(saved[state.key], "values", {})
             for each in list_loaded_relationships(state, state.dict):
                 if filters & {each, each.mapper} and state.dict[each.key] is not before.get(each.key, ...):
-                    mark_filtered(state, each.key)
+                    if each.uselist or not is_login:
+                        mark_filtered(state, each.key)
+                    elif state.dict[each.key] is None:
+                        _filtered_out.setdefault(state, set()).add(each.key)
     finally:
         objects.get = original
         if not is_nested:
@@ -160,13 +141,9 @@ def mark_filtered(state: Any, name: str) -> None:
         _filtered[id(state), name] = state.dict[name] if state.mapper.relationships[name].uselist else state
 
 
-def _find_filtered_relationships(state: Any) -> set[str]:
-    single = {name for name in state.dict if _filtered.get((id(state), name)) is state}
-    return single.union(find_filtered_collections(state))
-
-
-def _list_expressions(mapper: Any) -> list[Any]:
-    return [each for each in mapper.column_attrs if ("query_expression", True) in each.strategy_key]
+def is_filtered_out(state: Any, name: str) -> bool:
+    """Return whether the relationship ``name`` is None because of a login's filter."""
+    return state.dict[name] is None and name in _filtered_out.get(state, ())
 
 
 def find_filtered_collections(state: Any) -> Iterator[str]:

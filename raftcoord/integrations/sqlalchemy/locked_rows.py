@@ -3,8 +3,7 @@
 SQLAlchemy's ``populate_existing`` does that, but it also discards relationships and unflushed changes, so they are read
 again or put back. A filtered collection cannot be read again, because only its own query has the filter.
 
-The old related objects are released before the relationships are read again, so that the new ones have current values.
-Each new object then loads the attributes that its predecessor had.
+related_objects.py makes the objects in those relationships current too.
 
 Released programs rely on the refresh. If a login's ``contains_eager`` shows no filter, its collection is therefore read
 again, with a warning if it gains members.
@@ -24,6 +23,7 @@ from sqlalchemy.exc import InvalidRequestError
 from raftcoord._internal.log_once import warn_once
 from raftcoord.integrations.sqlalchemy import internals, loaded_objects
 from raftcoord.integrations.sqlalchemy.filters import find_filters
+from raftcoord.integrations.sqlalchemy.related_objects import expire_related
 from raftcoord.integrations.sqlalchemy.weak_objects import WeakObject
 
 if TYPE_CHECKING:
@@ -50,10 +50,10 @@ def run_and_mark_filtered(session: Session, run: Callable[..., Any], statement: 
     is_view = session._atomic.reloads_locked_rows
     filters = find_filters(statement, checks_joins=not is_view) if getattr(statement, "is_select", False) else set()
     if not is_view:  # buffer as few results as possible
-        filters = {each for each in filters if getattr(each, "uselist", False)}
+        filters = {each for each in filters if isinstance(each, orm.RelationshipProperty)}
     if not filters or _streams(statement, given):
         return run(statement)
-    with loaded_objects.save_loaded_objects(session, filters):
+    with loaded_objects.save_loaded_objects(session, filters, is_login=not is_view):
         return _run_buffered(run, statement, given)
 
 
@@ -124,12 +124,11 @@ class LockedRows:
             result = _run_buffered(run, reloading, given)
         stale = {each: self._restore(each, filters) for each in saved if each.is_reloaded}
         saved.clear()
-        released = _release_related(list(stale))
+        expired = expire_related(session, list(stale))
         with session.no_autoflush:
             for each, names in stale.items():
                 self._reload(each, names)
-            if released:
-                self._complete_replacements([each.state for each in stale], released)
+            self._reload_related(list(stale), expired)
         return result
 
     @contextmanager
@@ -151,18 +150,29 @@ class LockedRows:
         if rest := [name for name in names if name not in state.dict]:
             self._session.refresh(state.obj(), rest)
 
-    def _complete_replacements(self, locked: list[Any], released: dict[Any, loaded_objects.RelatedObject]) -> None:
-        """Give the new related objects of the states ``locked`` the attributes that the ``released`` ones had."""
-        for state in loaded_objects.walk_related(locked, set()):
-            old = released.get(state.key)
-            if old is None or state.obj() is None:
-                continue
-            _unload_unread_relationships(state, [name for name, members in old.members.items() if members])
-            old.copy_to(state)
-            self._load(state, old.loaded_names)
-            for name, members in old.members.items():
-                if (state.key, name) in self._joined:
-                    _omit_new_members(state, name, {each.key for each in members})
+    def _reload_related(
+        self, locked: list[loaded_objects.SavedObject], expired: dict[Any, loaded_objects.SavedObject]
+    ) -> None:
+        """Read those of the ``expired`` objects that are still related to ``locked``. The others may be deleted."""
+        pending = [each.state for each in locked]
+        while pending and expired:
+            owner = pending.pop()
+            for relationship in loaded_objects.list_loaded_relationships(owner, owner.dict):
+                for state in loaded_objects.list_related(owner, relationship):
+                    if (saved := expired.pop(state, None)) is not None:
+                        self._reload_expired(saved)
+                        pending.append(state)
+
+    def _reload_expired(self, saved: loaded_objects.SavedObject) -> None:
+        state = saved.state
+        _unload_unread_relationships(state, [name for name, keys in saved.member_keys.items() if keys])
+        with suppress(InvalidRequestError):  # without a foreign key constraint, the row can be deleted
+            self._load(state, saved.list_unloaded())
+        saved.restore([], set())
+        for name, keys in saved.member_keys.items():
+            if (state.key, name) in self._joined and name in state.dict:
+                _omit_new_members(state, name, keys)
+        saved.restore_equal_collections()
 
     def _reload(self, saved: loaded_objects.SavedObject, names: list[str]) -> None:
         state = saved.state
@@ -192,7 +202,7 @@ class LockedRows:
         ]
         _unload_unread_relationships(state, [each.key for each in loaded])
         saved.restore(kept, filters)
-        return [each.key for each in (*loaded, *state.mapper.column_attrs) if each.key in before.keys() - now.keys()]
+        return saved.list_unloaded()
 
 
 def _unload_unread_relationships(state: Any, names: list[str]) -> None:
@@ -202,26 +212,14 @@ def _unload_unread_relationships(state: Any, names: list[str]) -> None:
             state.dict.pop(name, None)
 
 
-def _release_related(locked: list[loaded_objects.SavedObject]) -> dict[Any, loaded_objects.RelatedObject]:
-    """Release the old related objects of ``locked``. Return those that have left memory, keyed by identity."""
-    related = []
-    seen = {each.state for each in locked}
-    for saved in locked:
-        filters = find_filters(saved.state)
-        for state in loaded_objects.walk_related(saved.list_old_members(), seen):
-            related.append(loaded_objects.RelatedObject(state, filters))
-        saved.release_values()
-    return {each.key: each for each in related if each.is_released}
-
-
-def _omit_new_members(state: Any, name: str, old_keys: set[Any]) -> None:
-    """Limit a related object's collection to its old members, because the login may have filtered it."""
-    members = loaded_objects.list_members(state, name)
-    old = [each for each in members if orm.attributes.instance_state(each).key in old_keys]
+def _omit_new_members(state: Any, name: str, old_keys: list[Any]) -> None:
+    """Limit a related object's collection to its old members and order, because the login may have filtered it."""
+    members = {orm.attributes.instance_state(each).key: each for each in loaded_objects.list_members(state, name)}
+    old = [members[key] for key in old_keys if key in members]
+    loaded_objects.set_related(state, name, old)
     if len(old) < len(members):
-        loaded_objects.set_related(state, name, old)
         warn_once(
             _log,
             f"a lock adds no members to {state.mapper.relationships[name]}, because the login may have filtered them "
-            "with contains_eager. If the view needs all members, load them with selectinload in the locking query",
+            "with contains_eager. If the view needs all members, load them with selectinload in the login",
         )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import gc
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -19,12 +20,15 @@ from sqlalchemy import orm
 class WeakObject:
     """A weak reference to an object of a session. If the object is released, another for its row takes its place."""
 
-    def __init__(self, state: Any) -> None:
+    def __init__(self, state: Any, *, has_unmapped: bool = True) -> None:
         self.state = state
         self.key = state.key
         attributes = (*state.mapper.column_attrs, *state.mapper.relationships)
         self.loaded_names = [each.key for each in attributes if each.key in state.dict]
-        self._unmapped = _read_unmapped_attributes(state)
+        self.referents: list[WeakObject] = []
+        """The mapped objects in the unmapped attributes."""
+        unmapped = _read_unmapped_attributes(state) if has_unmapped else {}
+        self._unmapped = {name: _convert(value, self._weaken) for name, value in unmapped.items()}
         # No query returns an object that is outside the session, so keeping it is both harmless and necessary.
         self._outside_session = None if state.persistent else state.obj()
 
@@ -47,13 +51,23 @@ class WeakObject:
             state.session_id = session.hash_key
             session.identity_map.add(state)
             session.expire(instance)
-        self.copy_to(orm.attributes.instance_state(instance))
+        self._copy_to(orm.attributes.instance_state(instance), session)
         return instance
 
-    def copy_to(self, state: Any) -> None:
+    def _weaken(self, value: Any) -> Any:
+        if not hasattr(type(value), "_sa_class_manager"):
+            return value
+        self.referents.append(WeakObject(orm.attributes.instance_state(value), has_unmapped=False))
+        return self.referents[-1]
+
+    def _copy_to(self, state: Any, session: orm.Session) -> None:
         """Give a replacement what no query can read: the unmapped attributes and the options for lazy loads."""
+
+        def strengthen(value: Any) -> Any:
+            return value.get_or_create(session) if type(value) is WeakObject else value
+
         for name, value in self._unmapped.items():
-            state.dict.setdefault(name, value)
+            state.dict[name] = _convert(value, strengthen)
         if not state.load_options:
             state.load_options = self.state.load_options
             state.load_path = self.state.load_path
@@ -75,19 +89,24 @@ def release_variables(error: BaseException) -> None:
 
 
 def _read_unmapped_attributes(state: Any) -> dict[str, Any]:
-    """Return what the application has set on an object, except for cached properties and other mapped objects."""
+    """Return what the application has set on an object, except for the caches of properties and proxies."""
     found = {}
     for name, value in state.dict.items():
-        if value is state or name in state.manager:
+        if value is state or name in state.manager or name.startswith("_AssociationProxy_"):
             continue
         is_cached = any(hasattr(vars(each).get(name), "__get__") for each in state.class_.__mro__)
-        if not is_cached and not _has_mapped_object(value):
+        if not is_cached:
             found[name] = value
     return found
 
 
-def _has_mapped_object(value: Any) -> bool:
-    if isinstance(value, dict):
-        value = list(value.values())
-    members = value if isinstance(value, list | tuple | set) else [value]
-    return any(hasattr(type(each), "_sa_class_manager") for each in members)
+def _convert(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Apply ``convert`` to a value, or to the members of a built-in container. Copy it only if a member changes."""
+    kind = type(value)
+    if kind not in (list, tuple, set, dict):
+        return convert(value)
+    members = list(value.values() if kind is dict else value)
+    converted = [convert(each) for each in members]
+    if all(new is old for new, old in zip(converted, members, strict=True)):
+        return value
+    return dict(zip(value, converted, strict=True)) if kind is dict else kind(converted)

@@ -1,0 +1,56 @@
+"""Expires the related objects of locked rows, unless the application refers to them.
+
+A lazy load does not overwrite an object that is still in memory. Merely releasing the old objects would give current
+values, but would lose their filters and unmapped attributes, and disconnect a collection or JSON value that the view
+holds. So an object that is released is revived at once, with the same state and values, and is then expired.
+
+Like internals.py, this file uses SQLAlchemy's private names. A ``state`` is an object's ``InstanceState``.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from sqlalchemy import orm
+
+from raftcoord.integrations.sqlalchemy import loaded_objects
+from raftcoord.integrations.sqlalchemy.filters import find_filters
+from raftcoord.integrations.sqlalchemy.loaded_objects import SavedObject
+
+
+def expire_related(session: orm.Session, locked: list[SavedObject]) -> dict[Any, SavedObject]:
+    """Expire the objects that only the old relationships of ``locked`` lead to. Return them, keyed by state."""
+    expired = {}
+    pending = list(locked)
+    while pending:
+        owner = pending.pop()
+        members = owner.list_old_members()
+        values = {state: state.dict for state in members if state.persistent}
+        owner.release_members()
+        for state in values:
+            if state.obj() is None:
+                expired[state] = _revive_and_expire(session, state, values[state])
+                pending.append(expired[state])
+    return expired
+
+
+def _revive_and_expire(session: orm.Session, state: Any, values: dict[str, Any]) -> SavedObject:
+    instance = state.class_.__new__(state.class_)
+    vars(instance).update(values)
+    values.clear()
+    state.obj = weakref.ref(instance, state._cleanup)
+    state.session_id = session.hash_key
+    session.identity_map.add(state)
+
+    saved = SavedObject(state)
+    criteria = find_filters(state)  # a lazy load applies these again
+    names = [name for name in state.dict if name in state.mapper.column_attrs]
+    for each in loaded_objects.list_loaded_relationships(state, state.dict):
+        is_filtered = each.key in saved.filtered or loaded_objects.is_filtered_out(state, each.key)
+        is_unread = each.lazy in ("noload", None) and not state.dict[each.key]
+        if not is_unread and (not is_filtered or each.mapper in criteria):
+            names.append(each.key)
+    if names:  # an empty list would expire everything
+        session.expire(instance, names)
+    return saved
