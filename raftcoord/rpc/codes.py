@@ -142,7 +142,8 @@ def to_error(error: RpcError) -> RaftcoordError:
     if error.code == IN_DOUBT:
         return _to_in_doubt_error(error)
     if error.code == TXID_USED and (txid := _parse_txid(error)) is not None:
-        return TxidUsed(error.message, txid)
+        recorded = error.detail.get("stands")
+        return TxidUsed(error.message, txid, tuple(recorded) if isinstance(recorded, list) else None)
     if is_clock_error(error):
         return FutureTxid(error.message)
     if error.code == BAD_REQUEST and error.detail.get(_FORGOTTEN_KEY) is True:

@@ -47,7 +47,7 @@ _OUTCOME_FETCH_MARGIN_S: Final = 1.0
 _PAUSE_COMMITS_TIMEOUT_S: Final = 0.1
 """The timeout for ``pause_commits`` (s). The pause itself lasts about as long."""
 _POLL_S: Final = 0.1
-"""How often a submit that has left an isolated node checks its progress (s)."""
+"""How often a submit checks the progress of an isolated or lagging node (s)."""
 _ACK_POLL_S: Final = 0.05
 _EXPIRED_MESSAGE: Final = "the transaction is older than the retention period"
 
@@ -244,11 +244,18 @@ class RequestExecutor:
             answer = None  # this request had no effect, but the earlier submit may commit
         if answer is None or answer.state is State.UNDECIDED:
             raise InDoubt(txid, "the transaction was already submitted, and its outcome is not known yet")
-        try:  # the txid is decided, so a node answers this submit from its ledger and runs nothing
-            return await self._send_request(operation, request, until + _OUTCOME_FETCH_MARGIN_S)
-        except (Unavailable, Overloaded, RequestInDoubt):
-            why = "the txid already has an outcome, but no node confirmed in time that the payloads match"
-            raise InDoubt(txid, why) from None
+        deadline = until + _OUTCOME_FETCH_MARGIN_S
+        while self._nodes.runtime.time() < deadline:
+            try:  # the txid is decided, so a node answers this submit from its ledger
+                return await self._send_request(operation, request, deadline)
+            except TxidUsed as error:
+                if error.recorded is not None:
+                    raise
+            except (Unavailable, Overloaded, RequestInDoubt):
+                break
+            # This node is still running the txid, and has no decision to compare the payloads with.
+            await self._nodes.runtime.sleep(_POLL_S)
+        raise InDoubt(txid, "the txid already has an outcome, but no node confirmed in time that the payloads match")
 
     async def status(self, txid: TxId | str, timeout: float) -> Answer:
         checked = fields.validate_txid(txid)
