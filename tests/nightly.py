@@ -45,18 +45,21 @@ SERVICE_STORIES: Final = "tests.services.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
-    "--nodes 3": 0.18,
-    "--nodes 5": 0.15,
-    "--settings raftcoord.tools.sim.sagas:settings": 0.08,
+    "--nodes 3": 0.14,
+    "--nodes 5": 0.12,
+    "--settings raftcoord.tools.sim.sagas:settings": 0.06,
     "--settings raftcoord.tools.sim.over_http:settings": 0.08,
     "--settings raftcoord.tools.sim.snapshots:settings": 0.08,
     "--settings raftcoord.tools.sim.blocks:settings": 0.05,
     "--settings raftcoord.tools.sim.joins:settings": 0.05,
-    "--settings raftcoord.tools.sim.locks:settings": 0.11,
+    "--settings raftcoord.tools.sim.locks:settings": 0.09,
     "--faults none --settings raftcoord.tools.sim.locks:settings": 0.07,
     "--settings raftcoord.tools.sim.failovers:settings": 0.06,
     "--settings raftcoord.tools.sim.failovers:sagas": 0.03,
     "--settings raftcoord.tools.sim.failovers:locks": 0.06,
+    "--settings raftcoord.tools.sim.bookings:settings": 0.05,
+    "--settings raftcoord.tools.sim.bookings:sagas": 0.03,
+    "--settings raftcoord.tools.sim.bookings:failovers": 0.03,
 }
 """Options of `raftcoord sim run`, each with its share of the time."""
 

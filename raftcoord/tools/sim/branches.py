@@ -78,6 +78,7 @@ class BranchChecker(DurabilityChecker):
         """Commit and abort requests that may or may not have taken effect, keyed by participant and txid."""
         self._keys: dict[tuple[TxId, str], set[str]] = {}
         self._ended: dict[tuple[TxId, str], Verdict] = {}
+        self._completed: set[tuple[TxId, str]] = set()
 
     # -- decisions ---------------------------------------------------------------------------------------------------
 
@@ -149,13 +150,24 @@ class BranchChecker(DurabilityChecker):
             return
         token = self.ledger_model[LocksModel].tokens.get(txid, 0)
         for name, payload in payloads.items():
-            voted = self._accepted_payloads.get((txid, name), [])
+            voted = self.list_accepted_payloads(txid, name)
             self.require(
                 self.sagas or any(_payloads_match(payload, each, token) for each in voted),
                 "one outcome",
                 f"{who} received COMMITTED, but {name} has prepared {voted or 'nothing'} instead of {payload}",
                 txid,
             )
+
+    def on_completed(self, who: str, txid: TxId, participants: Collection[str]) -> None:
+        """Check that no participant is still prepared when ``wait="completed"`` has returned before its timeout."""
+        for name in participants:
+            self._completed.add((txid, name))
+            is_applied = txid not in self._in_doubt[name]
+            self.require(is_applied, "applied", f"{who} has stopped waiting, but {name} is still prepared", txid)
+
+    def list_accepted_payloads(self, txid: TxId, name: str) -> list[Payload]:
+        """Return the payloads for which participant ``name`` has voted yes or read-only."""
+        return self._accepted_payloads.get((txid, name), [])
 
     # -- participants ------------------------------------------------------------------------------------------------
 
@@ -217,6 +229,8 @@ class BranchChecker(DurabilityChecker):
                             f"{name} votes yes on a branch that it has finished",
                             txid,
                         )
+                        is_late = (txid, name) in self._completed
+                        self.require(not is_late, "applied", f"{name} prepares after a wait for completion", txid)
                         doubts.add(txid)
                     if self._votes.get((txid, name)) is not VoteKind.YES:
                         self._votes[txid, name] = kind

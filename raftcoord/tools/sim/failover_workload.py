@@ -40,13 +40,6 @@ class FailoverWorkload(Workload):
         process.spawn(self._track_in_flight(self._run_in_one_flow(name, client, random.Random(rng.random()))), "flow")
         await super()._run_client(name, process, client, rng)
 
-    async def _report_errors(self, work: Awaitable[None]) -> None:
-        """Report an exception in ``work``, because its task is not awaited."""
-        try:
-            await work
-        except Exception as error:
-            self._world.broken(f"{self._world.loop.current.name}: {error!r}")
-
     def _draw_timeout(self, rng: random.Random) -> float:
         return rng.choice((super()._draw_timeout(rng), _TIMEOUT_S))
 
@@ -152,6 +145,3 @@ class FailoverWorkload(Workload):
                     invariants.require(is_next, "history", f"{name} watches an outcome out of order", event.txid)
                 seen.add(event.txid)
                 self._count("outcome watched")
-
-    def _count(self, what: str) -> None:
-        self.outcomes[what] = self.outcomes.get(what, 0) + 1

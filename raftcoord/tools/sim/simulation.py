@@ -21,6 +21,7 @@ from typing import Final
 from raftcoord.telemetry.events import Observer, Observers
 from raftcoord.tools.sim import malformed_peers
 from raftcoord.tools.sim.banks import audit_total_balance, draw_transfer_payloads, make_bank, make_shared_bank
+from raftcoord.tools.sim.booking_workload import BookingWorkload
 from raftcoord.tools.sim.database_world import DatabaseWorld
 from raftcoord.tools.sim.events import Began, See, capture_logs, create_observers
 from raftcoord.tools.sim.failover_workload import FailoverWorkload
@@ -93,6 +94,8 @@ class Settings:
     """The share of the programs' transactions whose branches belong to joined services (joins.py)."""
     failovers: bool = False
     """Whether clients keep losing nodes, wait long, and lock in an order that cannot deadlock (failovers.py)."""
+    bookings: bool = False
+    """Whether callers book scarce seats with keys and retries, instead of submitting ``payloads`` (bookings.py)."""
 
     @property
     def machines(self) -> list[str]:
@@ -218,7 +221,8 @@ class Simulation:
         if databases is not None:
             databases.living.plan = plan
         nemesis = Nemesis(world, plan, databases)
-        make_workload, waits = FailoverWorkload if settings.failovers else Workload, Waits(world)
+        waits = Waits(world)
+        make_workload = _choose_workload(settings)
         workload = make_workload(world, invariants, settings.payloads, settings.audit, settings.clients, settings.gap_s)
         if isinstance(workload, FailoverWorkload):
             workload.waits = waits
@@ -265,6 +269,12 @@ class Simulation:
         report.settled_s = healing.run_until_settled()
         if report.violation is None:
             healing.audit()
+
+
+def _choose_workload(settings: Settings) -> type[Workload]:
+    if settings.bookings:
+        return BookingWorkload
+    return FailoverWorkload if settings.failovers else Workload
 
 
 def _adapt_observer(loop: SimLoop, see: See) -> Observer:

@@ -151,6 +151,14 @@ class Workload:
         finally:
             self._open -= 1
 
+    async def _report_errors(self, work: Awaitable[None]) -> None:
+        """Report an exception in ``work``, because its task is not awaited."""
+        try:
+            await work
+        except Exception as error:
+            if not self._world.loop.is_closed():  # the end of the run closes the coroutines of killed processes
+                self._world.broken(f"{self._world.loop.current.name}: {error!r}")
+
     # -- client actions ------------------------------------------------------------------------------------------------
 
     async def _transfer(self, name: str, client: AsyncClient, rng: random.Random) -> None:
@@ -376,12 +384,15 @@ class Workload:
         except asyncio.CancelledError:
             outcome = "gave up"
             self._log_event(name, f"gives up: {kind}", txid)
-        self.outcomes[f"{kind} {outcome}"] = self.outcomes.get(f"{kind} {outcome}", 0) + 1
+        self._count(f"{kind} {outcome}")
         took = self._world.loop.now - began
         in_time = took <= timeout + GRACE_S + _RESPONSE_SLACK_S
         what = f"{name} has waited {took:.2f} s for its {kind}, whose timeout was {timeout:.2f} s"
         self._invariants.require(in_time, "late", what, txid)
         return answer
+
+    def _count(self, what: str) -> None:
+        self.outcomes[what] = self.outcomes.get(what, 0) + 1
 
     def _log_event(self, name: str, what: str, txid: TxId) -> None:
         """Add a client's request or response to the timeline."""

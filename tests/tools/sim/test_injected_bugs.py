@@ -22,12 +22,12 @@ from raftcoord.client.txn.calls import ParticipantCalls
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
-from raftcoord.tools.sim import failovers, sagas
+from raftcoord.tools.sim import bookings, failovers, sagas
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.models import LocksModel
 from raftcoord.tools.sim.simulation import Settings
 from tests.consensus.injected_bugs import Plant, replacing
-from tests.tools.sim import failover_bugs, lock_bugs, saga_bugs
+from tests.tools.sim import booking_bugs, failover_bugs, lock_bugs, saga_bugs
 from tests.tools.sim.bug_table import run
 from tests.tools.sim.injected_bugs import PLANTS
 
@@ -40,6 +40,7 @@ ONE = replace(SHORT, nodes=1)
 BUSY = replace(SHORT, clients=6, gap_s=0.05)
 LOCKS = replace(SHORT, clients=1, locks=4)
 BLOCKS = replace(SHORT, clients=1, databases=1.0, duration_s=4.0)
+BOOKINGS = replace(bookings.settings, duration_s=2.5, gap_s=0.4)
 NODES = ("n1", "n2", "n3")
 BANKS = ("bank-a", "bank-b", "bank-c")
 
@@ -167,6 +168,10 @@ BUGS: dict[str, InjectedBug] = {
     # clients that lose nodes
     "keeps waiting": InjectedBug(failover_bugs.request_stays_at_isolated_node, None, failovers.settings),
     "real deadlock": InjectedBug(failover_bugs.late_copy_is_ignored, None, failovers.locks),
+    # the results that callers receive
+    "applied": InjectedBug(booking_bugs.lost_node_ends_wait, often("kill", *NODES, every_s=0.8), BOOKINGS),
+    "not declined": InjectedBug(booking_bugs.retry_precedes_release, often("kill", *NODES, every_s=0.8), BOOKINGS),
+    "once per key": InjectedBug(booking_bugs.key_is_ignored, settings=BOOKINGS),
 }
 """The bugs, keyed by the invariant that catches each."""
 

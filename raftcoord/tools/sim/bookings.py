@@ -1,0 +1,74 @@
+"""Simulator settings in which callers book the last seats at slow participants (see booking_workload.py).
+
+Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.bookings:settings``, or with ``:sagas`` or
+``:failovers``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord._internal.env import Env
+from raftcoord.participants.interface import Reply, Request
+from raftcoord.tools.sim.booking_workload import SEATS
+from raftcoord.tools.sim.faults import KINDS
+from raftcoord.tools.sim.sagas import SteppingBank
+from raftcoord.tools.sim.simulation import Settings
+
+__all__ = ["failovers", "sagas", "settings"]
+
+_SLOW_SHARE: Final = 0.4
+_DELAY_MS_MAX: Final = 700
+
+
+class _Deferred(NamedTuple):
+    due_ms: int
+    request: Request
+
+
+class SlowCarrier(SteppingBank):
+    """A participant with an account of seats for each trip. It votes no while another branch has reserved them."""
+
+    def __init__(self, directory: Path, env: Env) -> None:
+        super().__init__(directory, env)
+        self._env = env
+        self._deferred: list[_Deferred] = []
+
+    def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
+        """Delay some requests, and run those that are due. Only the requests of one txid keep their order."""
+        now_ms = self._env.wall_ms()
+        rng = self._env.rng
+        for request in batch:
+            delay_ms = rng.randrange(_DELAY_MS_MAX) if rng.random() < _SLOW_SHARE else 0
+            earlier = [each.due_ms for each in self._deferred if each.request.txid == request.txid]
+            self._deferred.append(_Deferred(max([now_ms + delay_ms, *earlier]), request))
+        due = [each.request for each in self._deferred if each.due_ms <= now_ms]
+        self._deferred = [each for each in self._deferred if each.due_ms > now_ms]
+        return super().run(due)
+
+    def due_ms(self) -> int | None:
+        """Return the time of the next delayed request."""
+        return min((each.due_ms for each in self._deferred), default=None)
+
+    def _read_balance(self, name: str) -> int:
+        self._db.execute("INSERT OR IGNORE INTO accounts VALUES (?, ?)", (name, SEATS))
+        return super()._read_balance(name)
+
+
+settings: Final = Settings(
+    participants=dict.fromkeys(("bus", "ferry", "train"), SlowCarrier),
+    instances={},
+    bookings=True,
+    gap_s=1.2,
+    databases=0.0,
+    kinds=tuple(kind for kind in KINDS if kind != "drift"),
+)
+"""Clock drift is excluded, because a node with a fast clock reaches a timeout before its caller does."""
+
+sagas: Final = replace(settings, sagas=True)
+
+failovers: Final = replace(settings, failovers=True, kinds=("flapping",))
+"""The callers keep losing nodes, as in failovers.py."""

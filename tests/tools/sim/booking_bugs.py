@@ -1,0 +1,25 @@
+"""Injected bugs in the retries of a submit, and in ``wait="completed"``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftcoord.client.transport.attempts import SubmitAttempts
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.node.repeats import CompletionWait
+from raftcoord.types import Outcome
+from tests.consensus.injected_bugs import replacing
+
+
+async def _skip(*_: Any) -> None:
+    pass
+
+
+async def _run_with_new_txids(self: SubmitAttempts, key: Any, attempts: int) -> Outcome:
+    return await self.run_without_key(attempts)
+
+
+retry_precedes_release = replacing((SubmitAttempts, "_release", _skip))
+lost_node_ends_wait = replacing((RequestExecutor, "_wait_if_requested", _skip))
+repeat_does_not_wait = replacing((CompletionWait, "poll", lambda self: self._respond()))
+key_is_ignored = replacing((SubmitAttempts, "run_with_key", _run_with_new_txids))
