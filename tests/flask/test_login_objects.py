@@ -412,9 +412,8 @@ def test_commit_listener_reads_the_values_of_the_last_commit(post: Post) -> None
         sa.event.listen(session(), "after_commit", lambda _: seen.append(find_item(950).notes))
         for number in 1, 2:
             session.get(Item, 950).notes = {"number": number}
-            held = session.get(Item, 950)
+            session.flush()
             session.commit()
-            del held
 
     post(CART, view)
     assert seen == [{"number": 2}]

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from sqlalchemy import Connection, orm
 
@@ -82,6 +82,14 @@ class TwoPhaseEvents:
             finish(*args, **options)
 
 
+class _RowValues(dict[str, Any]):
+    """A row's saved values. Unlike a plain dictionary, it can be the target of a weak reference."""
+
+
+_shared_values: Final = WeakValueDictionary[tuple[int, Any], _RowValues]()
+"""The saved values, keyed by the id of their ExpiredValues and by the row's identity."""
+
+
 class ExpiredValues:
     """The values that a view's ``commit()`` has expired before the real commit.
 
@@ -94,15 +102,22 @@ class ExpiredValues:
         self._lent: list[tuple[orm.InstanceState[Any], set[str]]] = []
 
     def save(self, session: orm.Session) -> None:
-        if all(map(_is_own, internals.get_listeners(session, "after_commit"))):
-            return
-        released = {state.key: values for state, values in self.saved.items() if state.obj() is None}
-        for state in session.identity_map.all_states():
+        if not all(map(_is_own, internals.get_listeners(session, "after_commit"))):
+            self._save_states(session.identity_map.all_states())
+
+    def save_flushed(self, session: orm.Session) -> None:
+        """Update the saved values after a later flush, because its objects may be released before the commit."""
+        if self.saved:
+            self._save_states([orm.attributes.instance_state(each) for each in session.dirty])
+
+    def _save_states(self, states: list[Any]) -> None:
+        for state in states:
             values = {name: value for name, value in state.dict.items() if name in state.manager}
             for each in loaded_objects.list_loaded_relationships(state, values):
                 values[each.key] = [WeakObject(member) for member in loaded_objects.list_related(state, each)]
             # All objects for one row share their values, so that the newest ones are lent.
-            self.saved.setdefault(state, released.get(state.key, {})).update(values)
+            self.saved[state] = _shared_values.setdefault((id(self), state.key), _RowValues())
+            self.saved[state].update(values)
 
     def lend(self, session: orm.Session) -> None:
         """Put back the values that have not been loaded again."""
