@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, did_you_mean
-from raftcoord.tools.drills import crash_matrix, shop, transfers, under_load
+from raftcoord.tools.drills import crash_matrix, last_seat, shop, transfers, under_load
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.faults.databases import describe_missing_databases
 from raftcoord.tools.drills.faults.table import CRASH_POINT_FAULTS
@@ -240,6 +240,13 @@ _BUILT_IN_DRILLS: Final = (
         "Unreliable connections between nodes make the cluster slower, but every guarantee still holds.",
         ("flaky-links",),
         hold_s=(3.0, 5.0),
+    ),
+    Drill(
+        last_seat.NAME,
+        "duplicate submits and sagas for scarce seats; kill -9 of leaders, participants and callers",
+        "All callers of a key get the same outcome, and no request is refused because of its own reservation.",
+        run=last_seat.run,
+        takes=last_seat.SUPPORTED_OPTIONS,
     ),
     Drill(
         shop.NAME,

@@ -182,6 +182,7 @@ CASES = (
 TESTED_ELSEWHERE = {
     "databases-transfers": "test_crash_transfers.py",
     "databases-crash-matrix": "test_crash_matrix.py",
+    "last-seat": "test_last_seat.py",
     "shop": "test_shop.py",
     "databases-shop": "test_shop.py",
     "databases-services": "test_traffic.py",
