@@ -53,6 +53,7 @@ class CallLog:
 def roll_back(tx: Transaction, error: BaseException | None) -> None:
     """Roll back ``tx`` with ``error`` as the reason. ``error`` is None if the application rolled back explicitly."""
     if error is not None and transient_cause(error):
+        Integration(tx).add_deadlock_advice(error)  # the application catches the framework's error
         error = unwrap_error(error)
     tx.__exit__(Exception, error)
 

@@ -178,6 +178,9 @@ class TransactionBlock:
     async def _commit(self) -> None:
         try:
             await self._protocol.commit()
+        except Exception as error:
+            self._coordinator.add_deadlock_advice(error)
+            raise
         finally:
             if self._joined_locks is not None:
                 self._keep_joined_locks(self._joined_locks)
@@ -193,6 +196,7 @@ class TransactionBlock:
 
     async def _abandon(self, error: BaseException | None) -> None:
         try:
+            self._coordinator.add_deadlock_advice(error)
             await self._protocol.abandon(error)
         finally:
             if self._joined_locks is not None:

@@ -54,6 +54,10 @@ class Integration(NamedTuple):
     def isolation_level(self) -> str | None:
         return self.tx._isolation_level
 
+    def add_deadlock_advice(self, error: BaseException) -> None:
+        """Add a note to the framework's ``error`` if a deadlock across databases may have caused it."""
+        self.tx._coordinator.add_deadlock_advice(error)
+
     @property
     def has_committed(self) -> bool:
         """Whether the transaction has committed. In a joined request, whether it is prepared."""
