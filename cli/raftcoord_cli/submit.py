@@ -21,7 +21,7 @@ from raftcoord_cli.options import FiniteFloatRange, Output, connect, with_cluste
 from raftcoord_cli.reports import ProgressBar
 
 if TYPE_CHECKING:
-    from raftcoord.client.transport.attempts import SubmitKey
+    from raftcoord.client.keys import SubmitKey
     from raftcoord.config import Config
     from raftcoord.types import NoOutcome, Outcome, TxId
 
@@ -193,7 +193,7 @@ def submit(
 
 def parse_key_options(key: str | None, created_ms: int | None) -> SubmitKey:
     """Return the key that --key and --created-ms give."""
-    from raftcoord.client.transport.attempts import SubmitKey
+    from raftcoord.client.keys import SubmitKey
 
     if key is None:
         raise click.UsageError("--created-ms requires --key")
@@ -328,7 +328,7 @@ class _TransactionReader:
 
     def _pop_name(self, line: dict[str, Any]) -> tuple[TxId | None, SubmitKey | None]:
         """Remove the txid or the key from a parsed line, and return it."""
-        from raftcoord.client.transport.attempts import SubmitKey
+        from raftcoord.client.keys import SubmitKey
         from raftcoord.errors import LocalProtocolError
         from raftcoord.types import TxId
 

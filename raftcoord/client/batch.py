@@ -14,8 +14,8 @@ from copy import deepcopy
 from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord.api import fields
+from raftcoord.client.keys import SubmitKey
 from raftcoord.client.locks import ClientLocks
-from raftcoord.client.transport.attempts import SubmitKey
 from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.deadlines import validate_attempts
 from raftcoord.client.txn.locks import LockOwner

@@ -15,8 +15,10 @@ transport/attempts.py does that. ``txid_for`` must never change, because a repea
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 
+from raftcoord.client.transport.attempts import RetryOptions
+from raftcoord.client.transport.deadlines import ATTEMPTS, validate_attempts
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
@@ -50,3 +52,44 @@ def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
     if type(attempt) is not int or attempt < 0:
         raise LocalProtocolError(f"attempt must be a non-negative integer, got {attempt!r:.60}")
     return TxId.new(created_ms, sha256(f"{attempt} {key}".encode("utf-8", "surrogatepass")).digest()[:10])
+
+
+class SubmitKey(NamedTuple):
+    """An idempotency key and its creation time, which together identify a request."""
+
+    key: str
+    created_ms: int
+
+    @classmethod
+    def validate(cls, key: str | None, created_ms: int | None) -> SubmitKey:
+        """Return the caller's key. Raises LocalProtocolError if a part is missing or invalid."""
+        if key is None:
+            raise LocalProtocolError("created_ms requires a key, which names the request")
+        if created_ms is None:
+            raise LocalProtocolError(
+                f"key {key!r:.60} requires created_ms, the request's stored creation time in Unix milliseconds. The "
+                "nodes delete old outcomes, and need that time to tell an old request from a new one. Do not pass the "
+                "current time, because a repeat would then run the request again"
+            )
+        txid_for(key, created_ms)
+        return cls(key, created_ms)
+
+    def txid(self, attempt: int) -> TxId:
+        """Return the txid of an attempt. The first has the number 0."""
+        return txid_for(self.key, self.created_ms, attempt)
+
+
+def parse_retry_options(
+    txid: TxId | str | None, key: str | None, created_ms: int | None, attempts: int | None
+) -> RetryOptions | None:
+    """Validate the options of a submit. Return None if it has none of them."""
+    has_key = key is not None or created_ms is not None
+    if not has_key and attempts is None:
+        return None
+    if txid is not None:
+        raise LocalProtocolError(
+            "txid cannot be combined with key, created_ms or attempts, because each attempt needs its own txid. "
+            "To make the call safe to repeat, pass key and created_ms instead of txid"
+        )
+    count = ATTEMPTS if attempts is None else validate_attempts(attempts)
+    return RetryOptions(count, SubmitKey.validate(key, created_ms) if has_key else None)

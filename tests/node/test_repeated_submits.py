@@ -124,6 +124,7 @@ async def test_key_finds_the_commit_of_a_loop_around_txid_for(cause: AbortCause)
         for attempt in range(20):
             await client.decide(txid_for(**KEY, attempt=attempt), Verdict.ABORT, cause=cause)
         paid = await client.submit(BOOKING, txid=txid_for(**KEY, attempt=20))
+        await client.resolve(txid_for(**KEY, attempt=21))  # an abort after the commit must not hide it
         assert await client.submit(BOOKING, **KEY) == paid
 
 

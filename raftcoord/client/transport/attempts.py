@@ -14,11 +14,9 @@ Nothing else is stored. These rules keep the result correct:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from raftcoord._internal.backoff import backoff
-from raftcoord.client.keys import txid_for
-from raftcoord.client.transport.deadlines import ATTEMPTS, validate_attempts
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.errors import (
     AbortCause,
@@ -26,66 +24,38 @@ from raftcoord.errors import (
     ForgottenTxid,
     InDoubt,
     KeyReused,
-    LocalProtocolError,
     TxidUsed,
     Unavailable,
 )
 from raftcoord.types import Answer, Outcome, State, TxId
-
-if TYPE_CHECKING:
-    from raftcoord.client.transport.requests import RequestExecutor
 
 _BACKOFF_S_MIN: Final = 0.1
 _BACKOFF_S_MAX: Final = 2.0
 _REPEAT_ADVICE: Final = "Submit it again with the same key and created_ms"
 
 
-class SubmitKey(NamedTuple):
-    """An idempotency key and its creation time, which together identify a request."""
+class Key(Protocol):
+    """A request's key; see client/keys.py."""
 
-    key: str
-    created_ms: int
+    @property
+    def key(self) -> str: ...
 
-    @classmethod
-    def validate(cls, key: str | None, created_ms: int | None) -> SubmitKey:
-        """Return the caller's key. Raises LocalProtocolError if a part is missing or invalid."""
-        if key is None:
-            raise LocalProtocolError("created_ms requires a key, which names the request")
-        if created_ms is None:
-            raise LocalProtocolError(
-                f"key {key!r:.60} requires created_ms, the request's stored creation time in Unix milliseconds. The "
-                "nodes delete old outcomes, and need that time to tell an old request from a new one. Do not pass the "
-                "current time, because a repeat would then run the request again"
-            )
-        txid_for(key, created_ms)
-        return cls(key, created_ms)
+    def txid(self, attempt: int) -> TxId: ...
 
-    def txid(self, attempt: int) -> TxId:
-        """Return the txid of an attempt. The first has the number 0."""
-        return txid_for(self.key, self.created_ms, attempt)
+
+class Executor(Protocol):
+    """The requests that precede a retry; see requests.py."""
+
+    async def status(self, txid: TxId, timeout: float) -> Answer: ...
+
+    async def release(self, txid: TxId, participants: Sequence[str], deadline: float) -> str | None: ...
 
 
 class RetryOptions(NamedTuple):
     """The validated ``attempts``, ``key`` and ``created_ms`` of a call."""
 
     attempts: int
-    key: SubmitKey | None
-
-    @classmethod
-    def parse(
-        cls, txid: TxId | str | None, key: str | None, created_ms: int | None, attempts: int | None
-    ) -> RetryOptions | None:
-        """Return the options, or None if the call has none of them."""
-        has_key = key is not None or created_ms is not None
-        if not has_key and attempts is None:
-            return None
-        if txid is not None:
-            raise LocalProtocolError(
-                "txid cannot be combined with key, created_ms or attempts, because each attempt needs its own txid. "
-                "To make the call safe to repeat, pass key and created_ms instead of txid"
-            )
-        count = ATTEMPTS if attempts is None else validate_attempts(attempts)
-        return cls(count, SubmitKey.validate(key, created_ms) if has_key else None)
+    key: Key | None
 
 
 class SubmitAttempts:
@@ -93,7 +63,7 @@ class SubmitAttempts:
 
     def __init__(
         self,
-        executor: RequestExecutor,
+        executor: Executor,
         nodes: Nodes,
         send: Callable[[TxId | None], Awaitable[Outcome]],
         participants: Sequence[str],
@@ -115,7 +85,7 @@ class SubmitAttempts:
             outcome = await self._send(None)
         return outcome
 
-    async def run_with_key(self, key: SubmitKey, attempts: int) -> Outcome:
+    async def run_with_key(self, key: Key, attempts: int) -> Outcome:
         """Return the key's final outcome. Raises Unavailable if it has none yet."""
         try:
             return await self._find_final_outcome(key, attempts)
@@ -132,18 +102,14 @@ class SubmitAttempts:
             error.args = (f"the outcome of key {key.key!r:.200} is in doubt: {error.why}. {_REPEAT_ADVICE}",)
             raise
 
-    async def _find_final_outcome(self, key: SubmitKey, attempts: int) -> Outcome:
+    async def _find_final_outcome(self, key: Key, attempts: int) -> Outcome:
         number = 0
         failures = 0
         # A response does not show whether its abort is new. An old one must not use up the only attempt.
-        is_recorded = attempts == 1 and await self._is_decided(key.txid(0))
+        is_recorded = attempts == 1 and await self._find_decision(key.txid(0)) is not None
         while True:
             result = await self._send_attempt(key, number)
-            latest = number
-            # The loop in the manual of 0.8 also continued after REFUSED, and may have committed a later attempt.
-            if _is_temporary(result) or result.cause is AbortCause.REFUSED:
-                while await self._is_decided(key.txid(latest + 1)):
-                    latest += 1
+            latest = await self._skip_recorded(key, number, result)
             if latest > number:
                 number = latest
                 is_recorded = True
@@ -164,7 +130,7 @@ class SubmitAttempts:
             number += 1
             is_recorded = False
 
-    async def _send_attempt(self, key: SubmitKey, number: int) -> Outcome | Answer:
+    async def _send_attempt(self, key: Key, number: int) -> Outcome | Answer:
         """Return the outcome of an attempt, or the temporary abort that it had with other payloads."""
         txid = key.txid(number)
         try:
@@ -179,9 +145,20 @@ class SubmitAttempts:
             "request"
         )
 
-    async def _is_decided(self, txid: TxId) -> bool:
+    async def _skip_recorded(self, key: Key, number: int, result: Outcome | Answer) -> int:
+        """Return the number of the key's latest decided attempt, given the ``result`` of attempt ``number``."""
+        # The loop in the manual of 0.8 also continued after REFUSED, and may have committed a later attempt.
+        while _is_temporary(result) or result.cause is AbortCause.REFUSED:
+            following = await self._find_decision(key.txid(number + 1))
+            if following is None:
+                break
+            result = following
+            number += 1
+        return number
+
+    async def _find_decision(self, txid: TxId) -> Answer | None:
         answer = await self._executor.status(txid, self._timeout_s)
-        return answer.state in (State.COMMITTED, State.ABORTED)
+        return answer if answer.state in (State.COMMITTED, State.ABORTED) else None
 
     async def _release(self, txid: TxId) -> str | None:
         deadline = self._nodes.runtime.time() + self._timeout_s
