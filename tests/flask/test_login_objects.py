@@ -36,6 +36,15 @@ class Label(Base):
     item_cents = orm.mapped_column(sa.ForeignKey("items.cents"))
 
 
+class Voucher(Base):
+    __tablename__ = "vouchers"
+    __slots__ = ("note",)
+    id = orm.mapped_column(sa.ForeignKey("carts.id"), primary_key=True)
+    cents = orm.mapped_column(sa.Integer)
+    version = orm.mapped_column(sa.Integer)
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
+
+
 class Item(Base):
     __tablename__ = "items"
     cents = orm.mapped_column(sa.Integer, primary_key=True)
@@ -52,6 +61,7 @@ class Cart(Base):
     credit = orm.composite(Money, sa.Column("cents", sa.Integer, default=0))
     items = orm.relationship(Item)
     item = orm.relationship(Item, uselist=False, viewonly=True)
+    voucher = orm.relationship(Voucher, uselist=False)
     added = orm.relationship(Item, lazy="write_only", overlaps="items")
     lowest: Mapped[int] = orm.query_expression()
 
@@ -423,12 +433,13 @@ def test_values_of_a_related_object_stay_attached_after_a_lock(post: Post) -> No
     def view(session: Any) -> list[Any]:
         notes = find_item(950).notes
         labels = find_item(950).labels
+        session.execute(sa.text("""UPDATE items SET notes = '{"other": 1}'; INSERT INTO labels VALUES ('a', 950)"""))
         lock_and_sum(session)
         notes["gift"] = True
         labels.append(Label(name="new"))
-        return [session.scalar(sa.select(Item.notes).filter_by(cents=950)), session.query(Label).count()]
+        return [session.scalar(sa.select(Item.notes).filter_by(cents=950)), session.get(Label, "new").item_cents]
 
-    assert post(CART, view) == [{"gift": True}, 2]
+    assert post(CART, view) == [{"gift": True, "other": 1}, 950]
 
 
 def test_lock_keeps_a_related_object_that_a_filter_has_hidden(post: Post) -> None:
@@ -438,3 +449,27 @@ def test_lock_keeps_a_related_object_that_a_filter_has_hidden(post: Post) -> Non
 
     query = CART.join(Cart.items).outerjoin(Item.label.and_(Label.name != "sale"))
     assert post(query.options(orm.contains_eager(Cart.items).contains_eager(Item.label)), view)
+
+
+def test_lock_keeps_the_related_object_that_a_filter_has_chosen(post: Post) -> None:
+    def view(session: Any) -> Any:
+        session.execute(sa.text("DELETE FROM labels; INSERT INTO labels VALUES ('hidden', 950), ('sale', 950)"))
+        lock_and_sum(session)
+        return find_item(950).label.name
+
+    option = orm.selectinload(Cart.items).selectinload(Item.label.and_(Label.name == "sale"))
+    assert post(CART.options(option), view) == "sale"
+
+
+def test_related_object_keeps_its_slots_and_its_version(post: Post) -> None:
+    def view(session: Any) -> None:
+        session.execute(sa.insert(Voucher).values(id=1, cents=100, version=1))
+        g.cart.voucher.note = "gift"
+        cents = g.cart.voucher.cents
+        session.execute(sa.text("UPDATE vouchers SET cents = 0, version = 2"))
+        lock_and_sum(session)
+        assert g.cart.voucher.note == "gift"
+        g.cart.voucher.cents = cents - 10
+
+    with pytest.raises(orm.exc.StaleDataError):
+        post(CART, view)

@@ -5,20 +5,21 @@ Like internals.py, this file uses SQLAlchemy's private names. A ``state`` is an 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from sqlalchemy import orm
-from sqlalchemy.ext.mutable import Mutable
+from sqlalchemy.ext.mutable import MutableBase
 
 from raftcoord.integrations.sqlalchemy.filters import find_filters
 
 _filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
 """Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
-_filtered_out: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
-"""The relationships to a single object that a login's filter has left empty, keyed by the owner's state."""
+_filtered_by_login: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
+"""The relationships to a single object that a login has filtered, keyed by the owner's state."""
 
 
 class SavedObject:
@@ -47,7 +48,7 @@ class SavedObject:
         expressions = (each.key for each in columns if ("query_expression", True) in each.strategy_key)
         names = [*names, *(name for name in expressions if name in self.values and state.dict.get(name) is None)]
         for name, value in self.values.items():
-            if isinstance(value, Mutable) and value == state.dict.get(name):  # the view may still change it in place
+            if isinstance(value, MutableBase) and value == state.dict.get(name):  # the view may still change it
                 names.append(name)
         names += [each.key for each in mapper.composites if any(part.key in self._changes for part in each.props)]
         if self._changes:  # their UPDATE must still compare the version that was read
@@ -76,6 +77,28 @@ class SavedObject:
         """Return the names of the attributes that were loaded when the object was saved, but are not loaded now."""
         attributes = (*list_loaded_relationships(self.state, self.values), *self.state.mapper.column_attrs)
         return [each.key for each in attributes if each.key in self.values and each.key not in self.state.dict]
+
+    def restore_held_collections(self) -> None:
+        """Put back the collections that the view still refers to, so that its changes to them are stored."""
+        for name, adapter in self._adapters.items():
+            if adapter is not None and adapter.data is not None:
+                self.values[name] = adapter.data
+                self._put_back([name])
+
+    def restore_containers(self) -> None:
+        """Give each column's old dictionary or list the new content, because the view may still change it."""
+        for each in self.state.mapper.column_attrs:
+            old = self.values.get(each.key)
+            new: Any = self.state.dict.get(each.key)
+            if not isinstance(old, dict | list) or isinstance(old, OrderedDict) or type(new) is not type(old):
+                continue
+            # The methods of the built-in classes do not mark a Mutable as changed.
+            if isinstance(old, list) and old != new:
+                list.__setitem__(old, slice(None), new)
+            elif isinstance(old, dict) and old != new:
+                dict.clear(old)
+                dict.update(old, new)
+            self._put_back([each.key])
 
     def restore_equal_collections(self) -> None:
         """Put back the collections that the view still refers to, if their members are unchanged."""
@@ -127,8 +150,8 @@ def save_loaded_objects(
                 if filters & {each, each.mapper} and state.dict[each.key] is not before.get(each.key, ...):
                     if each.uselist or not is_login:
                         mark_filtered(state, each.key)
-                    elif state.dict[each.key] is None:
-                        _filtered_out.setdefault(state, set()).add(each.key)
+                    else:
+                        _filtered_by_login.setdefault(state, set()).add(each.key)
     finally:
         objects.get = original
         if not is_nested:
@@ -141,9 +164,16 @@ def mark_filtered(state: Any, name: str) -> None:
         _filtered[id(state), name] = state.dict[name] if state.mapper.relationships[name].uselist else state
 
 
-def is_filtered_out(state: Any, name: str) -> bool:
-    """Return whether the relationship ``name`` is None because of a login's filter."""
-    return state.dict[name] is None and name in _filtered_out.get(state, ())
+def is_filtered_by_login(state: Any, name: str) -> bool:
+    """Return whether a login's query has filtered the relationship ``name``, which refers to a single object."""
+    loads = _list_loads(state, state.mapper.relationships[name])
+    return name in _filtered_by_login.get(state, ()) or any(each._extra_criteria for each in loads)
+
+
+def is_noload(state: Any, relationship: Any) -> bool:
+    """Return whether the mapping or a query's option makes a relationship empty instead of reading it."""
+    strategies = (each.strategy for each in _list_loads(state, relationship))
+    return relationship.lazy in ("noload", None) or (("lazy", "noload"),) in strategies
 
 
 def find_filtered_collections(state: Any) -> Iterator[str]:

@@ -169,10 +169,10 @@ class LockedRows:
         with suppress(InvalidRequestError):  # without a foreign key constraint, the row can be deleted
             self._load(state, saved.list_unloaded())
         saved.restore([], set())
+        saved.restore_containers()
         for name, keys in saved.member_keys.items():
             if (state.key, name) in self._joined and name in state.dict:
                 _omit_new_members(state, name, keys)
-        saved.restore_equal_collections()
 
     def _reload(self, saved: loaded_objects.SavedObject, names: list[str]) -> None:
         state = saved.state
@@ -216,7 +216,8 @@ def _omit_new_members(state: Any, name: str, old_keys: list[Any]) -> None:
     """Limit a related object's collection to its old members and order, because the login may have filtered it."""
     members = {orm.attributes.instance_state(each).key: each for each in loaded_objects.list_members(state, name)}
     old = [members[key] for key in old_keys if key in members]
-    loaded_objects.set_related(state, name, old)
+    if list(members) != old_keys:
+        loaded_objects.set_related(state, name, old)
     if len(old) < len(members):
         warn_once(
             _log,

@@ -26,8 +26,10 @@ def expire_related(session: orm.Session, locked: list[SavedObject]) -> dict[Any,
     while pending:
         owner = pending.pop()
         members = owner.list_old_members()
-        values = {state: state.dict for state in members if state.persistent}
+        values = {state: _read_attributes(state.obj()) for state in members if state.persistent}
         owner.release_members()
+        if owner.state in expired:
+            owner.restore_held_collections()
         for state in values:
             if state.obj() is None:
                 expired[state] = _revive_and_expire(session, state, values[state])
@@ -35,9 +37,17 @@ def expire_related(session: orm.Session, locked: list[SavedObject]) -> dict[Any,
     return expired
 
 
+def _read_attributes(instance: Any) -> dict[str, Any]:
+    """Return the values in an object's ``__dict__`` and in its slots, which SQLModel uses."""
+    found: Any = object.__getstate__(instance)
+    slots = found[1] if isinstance(found, tuple) else {}
+    return {**slots, "__dict__": vars(instance)}
+
+
 def _revive_and_expire(session: orm.Session, state: Any, values: dict[str, Any]) -> SavedObject:
     instance = state.class_.__new__(state.class_)
-    vars(instance).update(values)
+    for name, value in values.items():
+        object.__setattr__(instance, name, value)
     values.clear()
     state.obj = weakref.ref(instance, state._cleanup)
     state.session_id = session.hash_key
@@ -45,10 +55,12 @@ def _revive_and_expire(session: orm.Session, state: Any, values: dict[str, Any])
 
     saved = SavedObject(state)
     criteria = find_filters(state)  # a lazy load applies these again
-    names = [name for name in state.dict if name in state.mapper.column_attrs]
+    names = []
+    if state.mapper.version_id_col is None:  # a new version would let an update from an earlier read succeed
+        names += [name for name in state.dict if name in state.mapper.column_attrs]
     for each in loaded_objects.list_loaded_relationships(state, state.dict):
-        is_filtered = each.key in saved.filtered or loaded_objects.is_filtered_out(state, each.key)
-        is_unread = each.lazy in ("noload", None) and not state.dict[each.key]
+        is_filtered = each.key in saved.filtered or loaded_objects.is_filtered_by_login(state, each.key)
+        is_unread = loaded_objects.is_noload(state, each) and not state.dict[each.key]
         if not is_unread and (not is_filtered or each.mapper in criteria):
             names.append(each.key)
     if names:  # an empty list would expire everything
