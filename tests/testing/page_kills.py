@@ -86,7 +86,7 @@ def consumer(kind: str, directory: Path) -> Callable[..., None]:
 def browse(order: Callable[..., Any], client: Client, messages: Iterator[Message]) -> None:
     """Send each form until it is answered, and then once more."""
     for message in messages:
-        form = {"customer": "alice", "amount": str(AMOUNT), "txid": message.text}
+        form = {"customer": "alice", "amount": str(AMOUNT), "key": message.text, "created_ms": str(message.created_ms)}
         assert order(client, form).committed
         assert order(client, form).committed
         message.ack()
