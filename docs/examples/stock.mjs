@@ -6,7 +6,7 @@
 // at the start. JavaScript runs one request at a time between two awaits, so that no lock is needed. The log grows for ever here.
 
 import { createHmac, timingSafeEqual } from "node:crypto";
-import { closeSync, existsSync, fsyncSync, openSync, readFileSync, truncateSync, writeSync } from "node:fs";
+import { closeSync, existsSync, fsyncSync, openSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { dirname, resolve } from "node:path";
 
@@ -53,8 +53,9 @@ const directory = openSync(dirname(resolve(path)), "r");
 fsyncSync(directory);
 closeSync(directory);
 
-function write(entry) { // durable first, believed second
-  writeSync(log, JSON.stringify(entry) + "\n");
+// Do not catch this function's errors. The process must exit, so that its next start removes a partly written line.
+function write(entry) {
+  writeFileSync(log, JSON.stringify(entry) + "\n"); // on a full disk, writeSync would write a part without an error
   fsyncSync(log);
   apply(entry);
 }
@@ -112,9 +113,22 @@ function isSigned(request, body) {
   return !secret || (known.length === right.length && timingSafeEqual(known, right) && Math.abs(Date.now() / 1000 - time) < 300);
 }
 
+function parseObject(body) {
+  try {
+    const value = body.length ? JSON.parse(body) : {};
+    return value?.constructor === Object ? value : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
 createServer(async (request, response) => {
   const chunks = [];
-  for await (const chunk of request) chunks.push(chunk);
+  try {
+    for await (const chunk of request) chunks.push(chunk);
+  } catch {
+    return; // the caller has disconnected
+  }
   const body = Buffer.concat(chunks);
   const answer = (status, value) => {
     response.writeHead(status, { "Content-Type": "application/json" }).end(JSON.stringify(value));
@@ -127,6 +141,8 @@ createServer(async (request, response) => {
   } else if (!route) {
     answer(404, { error: "there is no such path" });
   } else {
-    answer(200, route(body.length ? JSON.parse(body) : {}));
+    const fields = parseObject(body);
+    if (fields) answer(200, route(fields));
+    else answer(400, { error: "the body must be a JSON object" });
   }
 }).listen(Number(port), "127.0.0.1");

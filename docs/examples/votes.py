@@ -29,8 +29,12 @@ def coordinate(client, transaction, begun, count):
             return client.decide(transaction, COMMIT)
 
 
-with Client.from_env() as client, ThreadPoolExecutor() as sites:
-    states = [site.partition("=")[2] for site in sys.argv[1:]]
+states = [site.partition("=")[2] for site in sys.argv[1:]]
+if not 1 <= len(states) <= 255:  # a site's number is the last byte of its txid
+    sys.exit("usage: votes.py SITE=STATE... (1 to 255 sites)")
+
+# Each site needs its own thread, because it waits until all sites have voted.
+with Client.from_env() as client, ThreadPoolExecutor(len(states)) as sites:
     transaction = TxId.parse(f"{str(TxId.new())[:-2]}00")
     begun = client.status(transaction).index
     told = [sites.submit(vote, client, transaction, number, state) for number, state in enumerate(states, 1)]
