@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shutil
@@ -17,6 +18,7 @@ import pytest
 from raftcoord import testing
 from raftcoord.participants.sqlite import SqliteParticipant
 from tests.releases.sources import LATEST, unpack
+from tests.support.pages import block
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -103,6 +105,38 @@ def test_votes_example_commits_only_if_unanimous(tmp_path: Path) -> None:
             assert ("reason='full'" in done.stdout) == (outcome == "ABORTED")
 
 
+def test_votes_example_has_a_thread_for_every_site() -> None:
+    sites = [f"site{number}=ready" for number in range(33)]  # a default pool has at most 32 threads
+    with testing.cluster() as cluster:
+        command = [sys.executable, str(EXAMPLES / "votes.py"), *sites]
+        output = subprocess.check_output(command, env=environment_for(cluster), text=True, timeout=120)
+    assert output.splitlines()[1:] == [str(["COMMITTED"] * len(sites))]
+
+
+def test_drilled_account_is_that_of_the_readme() -> None:
+    def statements(source: str) -> list[str]:
+        return [ast.unparse(each) for each in ast.parse(source).body]
+
+    _docstring, *drilled = statements((EXAMPLES / "drill_participant" / "account.py").read_text())
+    assert drilled == statements(block("python", "# account.py"))
+
+
+@pytest.mark.cluster
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_refund", [True, False])
+def test_participant_drill_passes_only_if_cancel_refunds(tmp_path: Path, has_refund: bool) -> None:
+    project = shutil.copytree(EXAMPLES / "drill_participant", tmp_path / "project")
+    if not has_refund:
+        account = project / "account.py"
+        account.write_text(account.read_text().replace("add(db, -min(cents, 0))", "pass"))
+    command = [sys.executable, "-m", "pytest", "-qs", "--tb=short", f"--basetemp={tmp_path / 'runs'}"]
+    env = ENVIRONMENT | {"RAFTCOORD_URL": "none"}  # the drill must use its own cluster
+    done = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, check=False)
+    print(done.stdout, done.stderr)
+    assert done.returncode == (0 if has_refund else 1)
+    assert has_refund or re.search(r"has \d+ cents instead of \d+", done.stdout)
+
+
 EXPECTED_OUTPUT = {
     "django_shop": '{"order": 1}',
     "stripe_shop": '"payment":"pi_1"',
@@ -111,6 +145,7 @@ EXPECTED_OUTPUT = {
     "shop": "COMMITTED",
     "languages": "COMMITTED",
     "checkout": "5 passed",
+    "drill_participant": "1 passed",
     "transfers": "of 1000 committed",
     "late": "a later holder has used token",
     "votes": str(["ABORTED"] * 3),
@@ -134,6 +169,8 @@ def test_index_lists_every_example() -> None:
 def test_example_starts_with_one_command(name: str, release: str, tmp_path: Path) -> None:
     """The examples of the previous release run on the current code too."""
     examples = EXAMPLES if release == "current" else unpack(release, tmp_path, "docs") / "docs" / "examples"
+    if f"example_{name}()" not in (examples / "run").read_text():
+        pytest.skip(f"release {release} has no example {name}")
     if not all(map(shutil.which, {"languages": ["node", "go"], "checkout": ["node"]}.get(name, ["curl"]))):
         pytest.skip(f"NOT TESTED: the example {name}: Node.js, Go or curl is missing")
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
