@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import sqlite3
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
-from raftcoord import COMMIT, AsyncClusters, Clusters, ConfigError, LocalProtocolError, State, TxId
+from raftcoord import COMMIT, AsyncClusters, Clusters, ConfigError, LocalProtocolError, LockLost, State, TxId
 from raftcoord.config import Config
+from raftcoord.databases import drivers
+from raftcoord.databases.fences import ensure_table
+from raftcoord.participants.serve import serve_in_thread
+from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
 KEYS = [f"order-{number}" for number in range(2_000)]
@@ -143,3 +153,90 @@ def test_cluster_outage_does_not_affect_other_keys(running: list[Path], tmp_path
         key = next(key for key in KEYS if clusters.name_for(key) == "east")
         assert clusters.for_key(key).decide(TxId.new(), COMMIT, timeout=30)
         assert set(clusters._clients) == {"east"}
+
+
+# -- the manual's steps for changing the cluster list
+
+
+def key_of_west(running: list[Path]) -> str:
+    with Clusters(running) as clusters:
+        return next(key for key in KEYS if clusters.name_for(key) == "west")
+
+
+@pytest.fixture(scope="module")
+def shared_bank(running: list[Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqliteParticipant]:
+    with ExitStack() as stack:
+        bank = stack.enter_context(closing(SqliteParticipant(tmp_path_factory.mktemp("bank") / "bank.db")))
+        bank.open_accounts({"alice": 100, "bob": 100})
+        stack.callback(serve_in_thread(bank, "bank", running))
+        with Clusters(running) as clusters:
+            probe = {"bank": [{"op": "expect", "key": "alice", "amount": 100}]}
+            until(lambda: all(clusters.named(name).submit(probe, wait="completed") for name in clusters.names))
+        yield bank
+
+
+@pytest.mark.cluster
+def test_moved_lock_works_after_its_fence_is_deleted(running: list[Path], tmp_path: Path) -> None:
+    key = key_of_west(running)
+    file = tmp_path / "orders.db"
+    file.touch()
+    with closing(drivers.connect(f"sqlite:///{file}")) as session:
+        ensure_table(session)
+
+    def write(clusters: Clusters) -> int:
+        client = clusters.for_key(key)
+        with client.lock(key, timeout=60, ttl=60) as lock, client.transaction(timeout=60) as tx:
+            tx.enlist(orders, "orders")
+            tx.fence("orders", lock)
+            return lock.token
+
+    with closing(sqlite3.connect(file)) as orders, Clusters(running[:1]) as before, Clusters(running) as after:
+        with after.for_key(key).lock(key, timeout=60) as lock:
+            west_token = lock.token
+        while write(before) < west_token + 30:
+            pass
+        with pytest.raises(LockLost):
+            write(after)
+        (statement,) = re.findall(r"`(DELETE [^`]*)`", (ROOT / "docs" / "operations" / "clusters.md").read_text())
+        orders.executescript(statement)
+        write(after)
+
+
+@pytest.mark.cluster
+def test_request_with_stored_cluster_name_pays_once(running: list[Path], shared_bank: SqliteParticipant) -> None:
+    key = key_of_west(running)
+    created_ms = TxId.new().ms
+    payloads = {"bank": [{"op": "add", "key": "alice", "amount": -10}]}
+
+    def pay(paths: list[Path]) -> None:
+        with Clusters(paths) as clusters:
+            assert clusters.named("east").submit(payloads, key=key, created_ms=created_ms, wait="completed", timeout=60)
+
+    east, west = running
+    pay([east])
+    pay([east, west])
+    with pytest.raises(ConfigError, match="no cluster 'east'"):
+        pay([west])
+    assert shared_bank.balances()["alice"] == 90
+
+
+DYING_CALLER = """
+import os, sys, raftcoord
+with raftcoord.Client.from_config(sys.argv[1]).transaction(timeout=10) as tx:
+    tx.call("bank", [{"op": "set", "key": "bob", "amount": 0}])
+    print(tx.txid, flush=True)
+    os._exit(0)
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.cluster
+@pytest.mark.usefixtures("shared_bank")
+def test_dead_callers_branch_ends_within_the_advised_wait(running: list[Path]) -> None:
+    command = [sys.executable, "-c", DYING_CALLER, str(running[1])]
+    txid = subprocess.check_output(command, env=program_environment(), text=True).strip()
+    with Clusters(running) as clusters:
+        west = clusters.named("west")
+        until(lambda: west.status(txid).state is State.ABORTED, "the participant resolves the branch", 10 + 60)
+        until(lambda: not west.admin.transactions("open"))
+        assert clusters.named("east").submit({"bank": [{"op": "expect", "key": "bob", "amount": 100}]}, timeout=60)

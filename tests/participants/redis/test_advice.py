@@ -6,8 +6,10 @@ import re
 import shlex
 import shutil
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -327,3 +329,57 @@ def test_participant_is_replaced_after_its_records_are_lost(start: Start) -> Non
         client.admin.replace_participant("seats", "ann")
         until(lambda: client.submit({"seats": "a2"}, wait="completed").committed)
     assert (server.has_data(), sold(server)) == (True, ["a1", "a2"])
+
+
+def test_one_of_two_clicks_buys_the_last_item(start: Start) -> None:
+    """Without a lock, this schedule gives the item to the first click, and the order's mark to the second."""
+    server = start(DURABLE)
+    server.db.set("tea", 1)
+    guide = (ROOT / "docs" / "guides" / "redis.md").read_text()
+    locks = re.findall(r'`locks=\["(.*?)"\]`', guide)
+    first_has_read_mark = threading.Event()
+
+    class Stock(RedisParticipant):
+        def reserve(self, redis: Any, click: str) -> None:
+            if int(redis.get("tea")) < 1:
+                until(lambda: server.db.exists("mark"))
+                raise VoteNo("sold out")
+            redis.decr("tea")
+
+        def confirm(self, redis: Any, click: str) -> None:
+            redis.incr("sold")
+
+        def cancel(self, redis: Any, click: str) -> None:
+            redis.incr("tea")
+
+    class Orders(RedisParticipant):
+        concurrency = 2
+
+        def reserve(self, redis: Any, click: str) -> None:
+            if click == "first":
+                until(lambda: server.db.exists("mark") or len(client.admin.held_locks().rows) == 2)
+            is_marked = redis.exists("mark")
+            if click == "first":
+                first_has_read_mark.set()
+            if is_marked:
+                raise VoteNo("already paid")
+            redis.set("mark", click)
+
+        def confirm(self, redis: Any, click: str) -> None:
+            pass
+
+        def cancel(self, redis: Any, click: str) -> None:
+            until(first_has_read_mark.is_set)
+            redis.delete("mark")
+
+    def buy(click: str) -> bool:
+        return client.submit({"stock": click, "orders": click}, locks=locks, timeout=120, wait="completed").committed
+
+    with testing.cluster() as cluster, cluster.client() as client, ThreadPoolExecutor(1) as pool:
+        cluster.serve(lambda: Stock("stock", server.url), "stock")
+        cluster.serve(lambda: Orders("orders", server.url), "orders")
+        first = pool.submit(buy, "first")
+        until(lambda: server.db.get("tea") == b"0")
+        assert not buy("second")
+        assert first.result()
+    assert server.db.mget("tea", "sold") == [b"0", b"1"]
