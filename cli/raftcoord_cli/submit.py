@@ -285,10 +285,12 @@ class _TransactionReader:
     def describe_repeat(self) -> str:
         """Return what running the same command again would do."""
         if self._has_unnamed_lines:
-            return 'running the command again would repeat every line without a "key" or "txid", even if it committed'
-        if self._has_txids:
-            return 'lines with a "txid" can be submitted again, but the aborted ones stay aborted'
-        return "run the same command again to finish the remaining lines"
+            effect = 'running the command again would repeat every line without a "key" or "txid", even if it committed'
+        elif self._has_txids:
+            effect = 'lines with a "txid" can be submitted again, but the aborted ones stay aborted'
+        else:
+            return "run the same command again to finish the remaining lines"
+        return f"{effect}. A key that you add now would not stop a committed line from running twice"
 
     def _parse_lines(self, given: dict[TxId | str, int] | None = None) -> Iterator[_InputLine]:
         """Yield the transaction on each non-blank line. Raises ConfigError for an invalid line.
@@ -309,7 +311,7 @@ class _TransactionReader:
                             f"{self._name}:{number}: found a list; write one transaction on each line, without the "
                             f"brackets and the commas between them: {_EXAMPLE}"
                         )
-                    value = _parse_json(text, self._name, number)
+                    value = _parse_json(text.rstrip(), self._name, number)
                     txid, key = self._pop_name(value) if isinstance(value, dict) else (None, None)
                     _, work, locks = _parse_transaction(value, f"{self._name}:{number}")
                     name = txid if key is None else key.key
@@ -346,7 +348,10 @@ class _TransactionReader:
         if created_ms is None:
             created_ms = self._created_ms
         if key is None:
-            raise LocalProtocolError('the line has no "key", so a creation time cannot make it safe to repeat; add one')
+            raise LocalProtocolError(
+                'the line has no "key", so a creation time cannot make it safe to repeat. Add a key, but only if '
+                "the line has not committed in an earlier run"
+            )
         if created_ms is None:
             raise LocalProtocolError(
                 'the key needs its creation time in Unix milliseconds. Add "created_ms" to the line, or pass '
@@ -386,6 +391,7 @@ def _submit_all(lines: _TransactionReader, options: dict[str, Any], config: Conf
     ended = Counter[str]()
     reasons = _ReasonCounter()
     is_unfinished = False
+    has_refused_keys = False
     try:
         with ProgressBar(output, lines.count) as bar, connect(config, "submit") as client:
             for result in client.submit_many(lines, **options):
@@ -395,6 +401,7 @@ def _submit_all(lines: _TransactionReader, options: dict[str, Any], config: Conf
                 ended[_get_label(line, code)] += 1
                 # For a key, a refusal is final. Other lines get the warning about a repeat after any failure.
                 is_unfinished |= code != 0 if line.key is None else code in (IN_DOUBT, UNAVAILABLE)
+                has_refused_keys |= line.key is not None and code == ABORTED
                 if output.as_json:
                     key = {} if line.key is None else line.key._asdict()
                     output.print_line({"line": line.number, **key, **value}, "")
@@ -408,6 +415,8 @@ def _submit_all(lines: _TransactionReader, options: dict[str, Any], config: Conf
             error.add_note(lines.describe_repeat())
         raise
     advice = f"; {lines.describe_repeat()}" if is_unfinished else ""
+    if has_refused_keys:
+        advice += "; a key keeps its abort, so to try such a line again, give it a new key and keep the time"
     output.print_progress(
         f"{_format_totals(ended, lines.count)}, in {time.monotonic() - began:.1f} s{advice}{reasons.summary()}"
     )
@@ -544,6 +553,11 @@ def _parse_branches(value: object, where: str) -> dict[str, Any]:
         if "branches" in value:
             _raise_config_error(f"{where}: 'branches' and 'payloads' are synonyms; remove one")
         value["branches"] = value.pop("payloads")
+    if isinstance(value, dict) and "branches" in value and (unknown := sorted(set(value) - {"branches"})):
+        _raise_config_error(
+            f"{where}: unknown field {unknown[0]!r:.60}; a transaction must have the key 'branches', and can have "
+            "'locks'. With --many, it can also have 'key' and 'created_ms', or 'txid'"
+        )
     if not isinstance(value, dict) or set(value) != {"branches"} or not isinstance(value["branches"], dict):
         _raise_config_error(
             f"{where}: a transaction must have the key 'branches', with a payload for each participant, such as "

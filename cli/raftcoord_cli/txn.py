@@ -138,7 +138,7 @@ def show(
 
 def _find_latest_attempt(key: str | None, created_ms: int | None, config: Config, output: Output) -> str:
     """Return the txid of a submit's latest attempt, which may still be running."""
-    from raftcoord.errors import AbortCause
+    from raftcoord.errors import AbortCause, Unavailable
     from raftcoord.types import State
 
     parsed = parse_key_options(key, created_ms)
@@ -147,11 +147,17 @@ def _find_latest_attempt(key: str | None, created_ms: int | None, config: Config
         answer = client.status(parsed.txid(0))
         while answer.cause not in (None, AbortCause.VOTED_NO):
             number += 1
-            following = client.status(parsed.txid(number))
+            try:
+                following = client.status(parsed.txid(number))
+            except Unavailable as error:  # showing the abort would hide a commit that only other nodes have
+                error.add_note(f"the attempt {answer.txid} was aborted, but a later one may have committed")
+                raise
             if following.state is State.UNDECIDED and not client.why(following.txid).timeline:
                 break
             answer = following
-    if answer.cause is not None and answer.cause.retryable:
+    if answer.state is State.UNDECIDED and number == 0:
+        output.print_progress("No attempt is recorded. Check that the key and the time are exactly those submitted.")
+    elif answer.cause is not None and answer.cause.retryable:
         output.print_progress("This abort is temporary. To finish the request, submit it with the same key and time.")
     return str(answer.txid)
 

@@ -65,7 +65,7 @@ def test_txn_commands_find_the_latest_attempt(cluster: OneNodeCluster, command: 
     ("name", "advice"),
     [
         ({}, "would repeat every line"),
-        ({"txid": str(txid_for("a", CREATED_MS))}, "stay aborted"),
+        ({"txid": str(txid_for("a", CREATED_MS))}, "stay aborted. A key that you add now"),
         ({"key": "a", "created_ms": CREATED_MS}, "run the same command again"),
     ],
 )
@@ -81,6 +81,7 @@ def test_unfinished_run_says_what_a_repeat_would_do(cluster: OneNodeCluster, nam
         ({"key": "b"}, (), "needs its creation time"),
         ({"key": None}, TIME, 'has no "key"'),
         ({}, TIME, 'has no "key"'),
+        ({"key": "b", "createdMs": 1}, TIME, "unknown field 'createdMs'"),
         ({"key": 7}, TIME, "non-empty string"),
         ({"key": "b", "txid": str(txid_for("b", CREATED_MS))}, TIME, "cannot be combined"),
     ],

@@ -101,8 +101,9 @@ async def test_absent_participant_ends_the_attempts() -> None:
         bank.leave()
         assert not await client.submit(BOOKING, attempts=5)
         for _ in range(2):
-            with pytest.raises(Unavailable, match="'bank'"):
-                await client.submit(BOOKING, **KEY)
+            async with asyncio.timeout(3):  # the outage is known, so the call does not wait for its whole timeout
+                with pytest.raises(Unavailable, match="'bank'"):
+                    await client.submit(BOOKING, **KEY)
         assert len(list_prepares(seats)) == 2
 
 
@@ -113,7 +114,7 @@ async def test_key_keeps_its_outcome_and_refuses_other_payloads(vote: Any) -> No
         outcome = await client.submit(BOOKING, **KEY)
         bank.script["prepare"] = YES
         assert await client.submit(BOOKING, **KEY) == outcome
-        with pytest.raises(KeyReused, match=str(outcome.state)):
+        with pytest.raises(KeyReused, match="only for a different request" if outcome else "with a new key"):
             await client.submit(BOOKING | {"bank": 70}, **KEY)
         assert len(list_prepares(bank)) == 1
 

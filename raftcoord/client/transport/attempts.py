@@ -14,6 +14,7 @@ Nothing else is stored. These rules keep the result correct:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from math import inf
 from typing import Final, NamedTuple, Protocol
 
 from raftcoord._internal.backoff import backoff
@@ -22,6 +23,7 @@ from raftcoord.errors import (
     AbortCause,
     DecisionLost,
     ForgottenTxid,
+    FutureTxid,
     InDoubt,
     KeyReused,
     TxidUsed,
@@ -31,6 +33,7 @@ from raftcoord.types import Answer, Outcome, State, TxId
 
 _BACKOFF_S_MIN: Final = 0.1
 _BACKOFF_S_MAX: Final = 2.0
+_OUTAGE_WAIT_S: Final = 1.0
 _REPEAT_ADVICE: Final = "Submit it again with the same key and created_ms"
 
 
@@ -79,7 +82,7 @@ class SubmitAttempts:
         """Return the outcome of the last attempt."""
         outcome = await self._send(None)
         for retry in range(attempts - 1):
-            if not _is_temporary(outcome) or await self._release(outcome.txid) is not None:
+            if not _is_temporary(outcome) or await self._release(outcome) is not None:
                 break
             await self._back_off(retry)
             outcome = await self._send(None)
@@ -96,6 +99,9 @@ class SubmitAttempts:
                 "a new key and time only if it is missing there",
                 error.txid,
             ) from None
+        except FutureTxid as error:
+            error.add_note("the txid has the time created_ms, so check that value and its time zone")
+            raise
         except DecisionLost:
             raise
         except InDoubt as error:
@@ -120,7 +126,7 @@ class SubmitAttempts:
             if not is_recorded:
                 failures += 1
             # Even the last attempt is released, because its reservations could make other requests fail.
-            unreleased = await self._release(result.txid)
+            unreleased = await self._release(result)
             if unreleased is not None:
                 raise _make_unfinished_error(result, f"participant {unreleased!r} has not confirmed that abort")
             if failures == attempts:
@@ -139,10 +145,13 @@ class SubmitAttempts:
             other = await self._executor.status(txid, self._timeout_s)
         if _is_temporary(other):
             return other
+        if other.state is State.ABORTED:
+            advice = "Nothing was committed, so submit the changed request with a new key"
+        else:
+            advice = "If it is the same request, that is its outcome. Use a new key only for a different request"
         raise KeyReused(
             f"key {key.key!r:.200} was used with other payloads, and its transaction {txid} is {other.state}. This "
-            "call changed nothing. If it is the same request, that is its outcome. Use a new key only for a different "
-            "request"
+            f"call changed nothing. {advice}"
         )
 
     async def _skip_recorded(self, key: Key, number: int, result: Outcome | Answer) -> int:
@@ -160,9 +169,20 @@ class SubmitAttempts:
         answer = await self._executor.status(txid, self._timeout_s)
         return answer if answer.state in (State.COMMITTED, State.ABORTED) else None
 
-    async def _release(self, txid: TxId) -> str | None:
-        deadline = self._nodes.runtime.time() + self._timeout_s
-        return await self._executor.release(txid, self._participants, deadline)
+    async def _release(self, result: Outcome | Answer) -> str | None:
+        """Return the participant that has not applied the abort ``result`` in time, or None."""
+        time = self._nodes.runtime.time
+        unreleased_at = self._nodes.unreleased_at
+        wait_s = self._timeout_s
+        # Only the first calls of an outage wait in full. Otherwise each affected line would stall a whole batch.
+        if result.cause is AbortCause.NOT_CONNECTED and time() - unreleased_at.get(result.branch or "", -inf) < wait_s:
+            wait_s = min(wait_s, _OUTAGE_WAIT_S)
+        unreleased = await self._executor.release(result.txid, self._participants, time() + wait_s)
+        if unreleased is None:
+            unreleased_at.pop(result.branch or "", None)
+        else:
+            unreleased_at[unreleased] = time()
+        return unreleased
 
     async def _back_off(self, retry: int) -> None:
         jitter = 0.5 + self._nodes.rng.random() / 2

@@ -34,6 +34,7 @@ class Nodes:
         in_use: The link that receives new requests.
         is_closed: Whether the client is closed, so that no more links are created.
         failing: Whether the last failover found no working node.
+        unreleased_at: When a submit's retry last gave up waiting for a participant, keyed by its name.
         unconfirmed_locks: The number of lock requests that failed at a node, but may still take effect.
         is_round_robin: Whether each new request goes to the next node.
         on_change: Called when a node other than ``in_use`` has served a request.
@@ -56,6 +57,7 @@ class Nodes:
         self._found_several_clusters = False
         self.is_closed = False
         self.failing = False
+        self.unreleased_at: dict[str, float] = {}
         self.unconfirmed_locks = 0
         self.is_round_robin = False
         self.on_change: Callable[[], None] = _ignore_change
