@@ -43,6 +43,10 @@ class Caller(Protocol):
     def unread(self) -> bool:
         """Whether the caller has stopped reading its responses."""
 
+    @property
+    def waits_on_repeat(self) -> bool:
+        """Whether the caller waits for the participants itself after TxidUsed; see repeats.py."""
+
 
 OnAnswer = Callable[[Any], None]
 """Called once, with the response or with the exception to report."""

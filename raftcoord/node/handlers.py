@@ -41,7 +41,7 @@ from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.version import DIGESTS_VERSION, NEWEST
-from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
+from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordError, TxidUsed, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
 from raftcoord.node.admission import Admission
@@ -205,11 +205,13 @@ class RequestHandlers:
 
         def answer_repeat(decision: Decision) -> None:
             respond = partial(answer, outcome_queries.status_of_decision(decision))
-            if request.wait == fields.COMPLETED:
-                delivery = self._transactions.delivery
-                CompletionWait(delivery, decision, request.payloads, caller, deadline, respond).poll()
-            else:
+            wait = CompletionWait(self._transactions.delivery, decision, request.payloads, caller, deadline, respond)
+            if request.wait != fields.COMPLETED or wait.is_complete:
                 respond()
+            elif caller.waits_on_repeat:
+                answer(TxidUsed(f"transaction {txid} is decided, but its participants may not have finished", txid))
+            else:
+                wait.poll()
 
         def on_outcome(result: DecideResult) -> None:
             if request.digest and not result.first and result.state is State.ABORTED:

@@ -15,7 +15,7 @@ from raftcoord._internal.abort_reasons import infer_cause, retryable_reason
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADER_HINT_KEY
-from raftcoord.api.locks import HANDLES_ISOLATION_KEY
+from raftcoord.api.locks import HANDLES_ISOLATION_KEY, WAITS_ON_REPEAT_KEY
 from raftcoord.api.operations import ALIVE, DECIDE, HAND_OVER, TICKET_KEY, Operation
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY, SERVED_DATABASES_KEY
 from raftcoord.core.participant import STOPPING
@@ -170,7 +170,17 @@ def _parse_version(hello: dict[str, Any]) -> int:
 class RpcCaller:
     """A caller on a connection. ``methods`` has the handlers that it may use; ``principal`` is None without TLS."""
 
-    __slots__ = ("_claimed_name", "_conn", "methods", "name", "principal", "session", "token", "version")
+    __slots__ = (
+        "_claimed_name",
+        "_conn",
+        "methods",
+        "name",
+        "principal",
+        "session",
+        "token",
+        "version",
+        "waits_on_repeat",
+    )
 
     def __init__(
         self,
@@ -190,6 +200,7 @@ class RpcCaller:
         self.session = session
         self.version = OLDEST
         """The newest cluster version that the caller supports."""
+        self.waits_on_repeat = False
         self.name = get_allowed_branch(principal) if session is None else session.name
 
     @property
@@ -281,6 +292,7 @@ class ClientPort:
                 f"role {role[:60]!r} is not served on this port; it serves 'client' and 'participant'"
             )
         conn.context.version = _parse_version(details)
+        conn.context.waits_on_repeat = details.get(WAITS_ON_REPEAT_KEY) is True
         if principal is not None and conn.principal is None:
             conn.context.token = token_id(details["token"])
         ledger = self._replica.ledger

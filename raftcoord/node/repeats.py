@@ -3,6 +3,9 @@
 The ledger shows when the branches that a decision names have applied it. An abort that another node or program has
 proposed names no branches, although any participant of the submit may be prepared. This node therefore delivers such an
 abort itself, in reverse order, as a saga does.
+
+A caller that loses all nodes during this wait does not get the outcome. Since 0.9, the Python client therefore gets
+TxidUsed instead, as if the transaction were still running. It then fetches the outcome, and waits by itself.
 """
 
 from __future__ import annotations
@@ -39,11 +42,15 @@ class CompletionWait:
         self._unnamed = [name for name in participants if is_presumed and name not in decision.branches]
         self._is_delivering = False
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether all participants have applied the decision."""
+        return not self._unnamed and self._delivery.replica.ledger.open_decision(self._txid) is None
+
     def poll(self) -> None:
         """Respond if the wait is over, and otherwise check again later."""
         timers = self._delivery.timers
-        is_open = self._delivery.replica.ledger.open_decision(self._txid) is not None
-        if (is_open or self._unnamed) and timers.time() < self._deadline and not self._caller.gone:
+        if not self.is_complete and timers.time() < self._deadline and not self._caller.gone:
             self._deliver_next()
             timers.call_after(_POLL_MS, self.poll)
         else:

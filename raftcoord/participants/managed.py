@@ -53,7 +53,7 @@ from raftcoord.participants.records import (
 )
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.typed import make_payload_reader
-from raftcoord.participants.votes import VoteNo
+from raftcoord.participants.votes import VoteNo, payload_mismatch_vote
 from raftcoord.types import Payload, TxId, Vote, validate_name
 from raftcoord.values.snapshots import DoesNotFit
 
@@ -457,7 +457,7 @@ def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | 
         return votes.already_finished_vote(state, request.txid)
     stored = StoredBranch.parse(text)
     if not stored.has_payload(request.payload):
-        return Vote.no(table.payload_mismatch_reason(request.txid))
+        return payload_mismatch_vote(request.txid)
     return Vote.yes(stored.plain_result())
 
 

@@ -48,6 +48,7 @@ from raftcoord.participants.interface import (
 )
 from raftcoord.participants.locks import Locks
 from raftcoord.participants.operations import AccountOperation, PayloadRefused
+from raftcoord.participants.votes import payload_mismatch_vote
 from raftcoord.types import Payload, TxId, Verdict, Vote, txid_lower_bound, validate_cluster_id
 
 PRUNE_BATCH_MIN: Final = 64
@@ -348,13 +349,13 @@ class SqliteParticipant(SeveralClusters):
         digest = hashlib.blake2b(msgpack.packb(parsed), digest_size=16).digest()
         if action is Action.VOTE_AGAIN:
             same = self._prepared[txid].digest == digest
-            self._reply(request, Vote.yes() if same else Vote.no(table.payload_mismatch_reason(txid)))
+            self._reply(request, Vote.yes() if same else payload_mismatch_vote(txid))
         elif txid in self._waiting:
             waiting = self._waiting[txid]
             if waiting.digest == digest:
                 waiting.requests.append(request)
             else:
-                self._reply(request, Vote.no(table.payload_mismatch_reason(txid)))
+                self._reply(request, payload_mismatch_vote(txid))
         elif request.deadline_ms <= now_ms:
             self._reply(request, votes.late_vote("nothing was done"))
         elif self._locks.acquire(txid, [operation.key for operation in parsed]):

@@ -55,6 +55,11 @@ def busy_vote(why: str) -> Vote:
     return Vote.no(retryable_reason(why), cause=AbortCause.UNAVAILABLE)
 
 
+def payload_mismatch_vote(txid: TxId) -> Vote:
+    """Return the no vote for a txid that is prepared with another payload. It is retryable, so it spends no key."""
+    return Vote.no(table.payload_mismatch_reason(txid), cause=AbortCause.OTHER)
+
+
 def already_finished_vote(state: BranchState, txid: TxId) -> Vote:
     """Return the no vote for a finished branch. After an abort, the same work may succeed under a new txid."""
     cause = AbortCause.DECIDED_ELSEWHERE if state is BranchState.ABORTED else AbortCause.VOTED_NO

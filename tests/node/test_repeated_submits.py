@@ -12,11 +12,12 @@ import pytest
 
 from raftcoord import AbortCause, AsyncClient, KeyReused, LocalProtocolError, TxId, Unavailable, Verdict, txid_for
 from raftcoord._internal.env import Env
+from raftcoord.api.payloads import compute_digest
 from raftcoord.api.roster import NodeAddress
 from raftcoord.errors import InDoubt
 from raftcoord.rpc.codes import OVERLOADED, RpcError
 from tests.node.local_consensus import Log
-from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Clock, Served, new_txid, serving
+from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Caller, Clock, Served, new_txid, serving
 from tests.support.until import async_until
 
 VIRTUAL_TIMEOUT_S = 300
@@ -225,3 +226,45 @@ async def test_committed_txid_with_changed_payloads_warns_against_a_new_txid() -
         outcome = await client.submit(BOOKING, txid=new_txid())
         with pytest.raises(LocalProtocolError, match="a new txid would run it twice"):
             await client.submit(BOOKING | {"bank": 70}, txid=outcome.txid)
+
+
+async def test_absent_step_does_not_delay_the_earlier_undos() -> None:
+    async with open_shop() as (client, _, seats, bank):
+        bank.script["prepare"] = SILENCE
+        call = asyncio.ensure_future(client.saga(BOOKING, timeout=600))
+        await async_until(lambda: bank.silent)
+        bank.leave()
+        async with asyncio.timeout(10):
+            await seats.hears("abort", (await call).txid)
+
+
+async def test_key_releases_every_attempt_of_a_loop_around_txid_for() -> None:
+    async with open_shop() as (client, _, seats, _):
+        for attempt in range(3):
+            await client.resolve(txid_for(**KEY, attempt=attempt))
+        assert await client.submit(BOOKING, **KEY)
+        assert [method for method, _ in seats.heard[:4]] == ["abort", "abort", "abort", "prepare"]
+
+
+async def test_repeat_returns_the_recorded_outcome_when_all_nodes_stop() -> None:
+    async with open_shop() as (client, nodes, seats, _):
+        seats.script["commit"] = SILENCE
+        first = await client.submit(BOOKING, txid=new_txid())
+        repeat = asyncio.ensure_future(client.submit(BOOKING, txid=first.txid, timeout=30, wait="completed"))
+        assert await is_still_waiting(repeat)
+        for each in nodes:
+            await each.node.stop()
+        assert await repeat == first
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+async def test_node_waits_for_a_caller_that_does_not_wait_itself(is_committed: bool) -> None:
+    async with open_shop() as (client, nodes, seats, _):
+        seats.script.update(commit=SILENCE, abort=SILENCE)
+        txid = new_txid()
+        first = await (client.submit(BOOKING, txid=txid) if is_committed else client.resolve(txid))
+        caller = await Caller.of(nodes[1])
+        repeat = caller.begin("submit", txid, BOOKING, 600_000, "completed", compute_digest(BOOKING))
+        assert await is_still_waiting(repeat)
+        acknowledge(seats)
+        assert (await repeat)[0] == first.state

@@ -370,6 +370,8 @@ def test_duplicate_waiting_prepare_gets_same_vote(bank: SqliteParticipant) -> No
     assert answers(bank, once, again) == []
     ((_, other),) = answers(bank, prepare(second, add("alice", 2)))
     assert "another payload" in reason(other)
+    assert isinstance(other, Vote)
+    assert other.cause.retryable  # a refusal would be final for the key of both requests
     replies = answers(bank, Abort(first))
     assert [(r is once or r is again, v) for r, v in replies if isinstance(r, Prepare)] == [(True, Vote.yes())] * 2
 

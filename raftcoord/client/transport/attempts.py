@@ -111,13 +111,14 @@ class SubmitAttempts:
     async def _find_final_outcome(self, key: Key, attempts: int) -> Outcome:
         number = 0
         failures = 0
+        skipped: list[Outcome | Answer] = []
         # A response does not show whether its abort is new. An old one must not use up the only attempt.
         is_recorded = attempts == 1 and await self._find_decision(key.txid(0)) is not None
         while True:
             result = await self._send_attempt(key, number)
-            latest = await self._skip_recorded(key, number, result)
-            if latest > number:
-                number = latest
+            if later := await self._list_later_attempts(key, number, result):
+                skipped += [result, *later[:-1]]
+                number += len(later)
                 is_recorded = True
                 continue
             if isinstance(result, Outcome) and not _is_temporary(result):
@@ -126,9 +127,11 @@ class SubmitAttempts:
             if not is_recorded:
                 failures += 1
             # Even the last attempt is released, because its reservations could make other requests fail.
-            unreleased = await self._release(result)
-            if unreleased is not None:
-                raise _make_unfinished_error(result, f"participant {unreleased!r} has not confirmed that abort")
+            # So are the skipped ones, because the loop in the manual of 0.8 has released none.
+            for aborted in (result, *reversed(skipped)):
+                if (unreleased := await self._release(aborted)) is not None:
+                    raise _make_unfinished_error(result, f"participant {unreleased!r} has not confirmed an abort")
+            skipped.clear()
             if failures == attempts:
                 raise _make_unfinished_error(result, f"this call is at its limit of attempts ({attempts})")
             if not is_recorded:
@@ -154,16 +157,17 @@ class SubmitAttempts:
             f"call changed nothing. {advice}"
         )
 
-    async def _skip_recorded(self, key: Key, number: int, result: Outcome | Answer) -> int:
-        """Return the number of the key's latest decided attempt, given the ``result`` of attempt ``number``."""
+    async def _list_later_attempts(self, key: Key, number: int, result: Outcome | Answer) -> list[Answer]:
+        """Return the decided attempts that follow attempt ``number``, which has ``result``."""
+        later: list[Answer] = []
         # The loop in the manual of 0.8 also continued after REFUSED, and may have committed a later attempt.
         while _is_temporary(result) or result.cause is AbortCause.REFUSED:
-            following = await self._find_decision(key.txid(number + 1))
+            following = await self._find_decision(key.txid(number + len(later) + 1))
             if following is None:
                 break
             result = following
-            number += 1
-        return number
+            later.append(following)
+        return later
 
     async def _find_decision(self, txid: TxId) -> Answer | None:
         answer = await self._executor.status(txid, self._timeout_s)

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from raftcoord import limits
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import leader
-from raftcoord.api.locks import HANDLES_ISOLATION_KEY
+from raftcoord.api.locks import HANDLES_ISOLATION_KEY, WAITS_ON_REPEAT_KEY
 from raftcoord.api.operations import NODE
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY, ROSTER, SERVED_DATABASES_KEY
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
@@ -138,6 +138,7 @@ class Link(ABC):
         """Return the contents of the client's hello message."""
         hello = {
             "name": self._client_name,
+            WAITS_ON_REPEAT_KEY: True,
             "cluster": self._cluster.id,
             leader.SUBSCRIBE_KEY: True,
             "newest_version": NEWEST,

@@ -36,6 +36,7 @@ class Nodes:
         failing: Whether the last failover found no working node.
         unreleased_at: When a submit's retry last gave up waiting for a participant, keyed by its name.
         unconfirmed_locks: The number of lock requests that failed at a node, but may still take effect.
+        stalled_locks: The number of those that the node may still be processing, for example because it is isolated.
         is_round_robin: Whether each new request goes to the next node.
         on_change: Called when a node other than ``in_use`` has served a request.
     """
@@ -59,6 +60,7 @@ class Nodes:
         self.failing = False
         self.unreleased_at: dict[str, float] = {}
         self.unconfirmed_locks = 0
+        self.stalled_locks = 0
         self.is_round_robin = False
         self.on_change: Callable[[], None] = _ignore_change
         self.rng = rng or settings.env.rng

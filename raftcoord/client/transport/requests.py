@@ -271,7 +271,7 @@ class RequestExecutor:
         checked, deadline = fields.validate_txid(txid), self._nodes.runtime.time() + fields.validate_seconds(timeout)
         status: TxnStatus | None = None
         while status is None or status.state is State.UNDECIDED:
-            left = deadline - self._nodes.runtime.time()
+            left = min(deadline - self._nodes.runtime.time(), timeout)  # rounding could exceed the longest timeout
             if status is not None and left <= 0:
                 break
             try:

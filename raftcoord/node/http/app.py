@@ -150,6 +150,7 @@ class HttpCaller:
     """The caller of one HTTP request."""
 
     unread = False
+    waits_on_repeat = False
 
     def __init__(self, principal: Principal | None = None) -> None:
         self.gone = False

@@ -21,5 +21,5 @@ async def _run_with_new_txids(self: SubmitAttempts, key: Any, attempts: int) -> 
 
 retry_precedes_release = replacing((SubmitAttempts, "_release", _skip))
 lost_node_ends_wait = replacing((RequestExecutor, "_wait_if_requested", _skip))
-repeat_does_not_wait = replacing((CompletionWait, "poll", lambda self: self._respond()))
+repeat_does_not_wait = replacing((CompletionWait, "is_complete", property(lambda _: True)))
 key_is_ignored = replacing((SubmitAttempts, "run_with_key", _run_with_new_txids))
