@@ -191,16 +191,14 @@ class AsyncLock:
         lease, now = self._lease, self._locking.now
         while not self._token:
             self._until, self._lapses, number = now() + lease.lasts_s, 0, lease.add_ticket(self)
-            self._number, unconfirmed = number, self._locking.nodes.unconfirmed_locks
+            self._number = number
             try:
-                answer = await self._wait_for_grant(flow, deadline)
+                with self._watch_for_repeats(number, flow):
+                    answer = await self._wait_for_grant(flow, deadline)
             except BaseException:
                 self._number = 0
                 lease.abandon(number, flow)
                 raise
-            finally:
-                if self._locking.nodes.unconfirmed_locks != unconfirmed:
-                    lease.expect_late_copy(flow)
             if answer.state == TicketState.HELD and now() < self._until:
                 self._token, self._why, self._flow, self._pid = answer.token, "", flow, os.getpid()
                 return self
@@ -213,6 +211,25 @@ class AsyncLock:
             if answer.state == TicketState.WAITING:
                 raise NotLocked(f"the lock {names} could not be acquired within {self._timeout:g} s: {answer.why}")
         return self
+
+    @contextlib.contextmanager
+    def _watch_for_repeats(self, number: int, flow: LockOwner) -> Iterator[None]:
+        """Prepare for a late copy of the ticket's request, if a lock request fails at a node during the block.
+
+        After a node has stopped, a late copy is unlikely. The flow keeps its id until the release, so that real
+        deadlocks are detected. A copy can then form a false deadlock with a later lock that outlives this one. The id
+        therefore changes at once if a copy is likely, or in a joined function, which releases earlier tickets first.
+        """
+        nodes = self._locking.nodes
+        unconfirmed = nodes.unconfirmed_locks
+        stalled = nodes.stalled_locks
+        try:
+            yield
+        finally:
+            if nodes.unconfirmed_locks != unconfirmed:
+                self._lease.expect_late_copy(number)
+                if nodes.stalled_locks != stalled or self._use.transactions:
+                    self._lease.guard_against_late_copy(number, flow)
 
     async def _wait_for_grant(self, flow: LockOwner, deadline: float) -> LockAnswer:
         """Long-poll until the ticket stops waiting or the deadline passes, and return its state."""
@@ -425,6 +442,8 @@ class _Lease:
 
         A ticket is orphaned if the result of its request is unknown.
         """
+        self._repeated: set[int] = set()
+        """The tickets whose request may reach the cluster again."""
         self._sweep_until = 0.0
         self._hurry = asyncio.Event()
         self._renewing: asyncio.Task[None] | None = None
@@ -481,6 +500,7 @@ class _Lease:
         Tickets that are released in the same pass of the event loop share one request.
         """
         del self._locks[number]
+        self.guard_against_late_copy(number, flow)
         self._releasing.add(number)
         is_first = self._release_batch is None
         leaving = self._release_batch = self._release_batch or _ReleaseBatch(
@@ -521,15 +541,23 @@ class _Lease:
         id. Otherwise its next request could wait for the stale ticket, and the nodes would report a false deadlock.
         """
         self._locks.pop(number, None)
+        self.guard_against_late_copy(number, flow)
         flow.number = self._locking.new_owner_id()
         self._clear_orphaned_tickets()
 
-    def expect_late_copy(self, flow: LockOwner) -> None:
-        """Prepare for a delayed copy of a request, which creates its ticket again after the release.
+    def expect_late_copy(self, number: int) -> None:
+        """Record that a delayed copy of the ticket's request may arrive. It has no effect while the ticket exists."""
+        self._repeated.add(number)
 
-        Frequent renewals remove that ticket. ``flow`` gets a new id at once, so that the ticket forms no false deadlock
-        with its later requests. A real deadlock over the locks that it has now therefore ends at a timeout.
+    def guard_against_late_copy(self, number: int, flow: LockOwner) -> None:
+        """Prepare for an expected copy of a request, which creates its ticket again after the release.
+
+        Frequent renewals remove that ticket. ``flow`` gets a new id, so that the ticket forms no false deadlock with
+        its later requests. A real deadlock over the locks that it holds now therefore ends at a timeout.
         """
+        if number not in self._repeated:
+            return
+        self._repeated.remove(number)
         flow.number = self._locking.new_owner_id()
         if not self._is_sweeping:
             self._hurry.set()

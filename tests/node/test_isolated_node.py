@@ -296,5 +296,19 @@ async def test_late_copy_of_a_lock_request_is_cleared_without_deadlock() -> None
                 await world.client.lock("job").acquire()
 
 
+async def test_late_copy_forms_no_deadlock_with_a_later_lock() -> None:
+    async with connected() as world:
+        world.isolate()
+        job = await world.client.lock("job", timeout=2, ttl=LONG_S).acquire()
+        async with world.client.lock("report", timeout=2, ttl=LONG_S):
+            await job.release()
+            world.log.append(OTHER)
+            world.log.append(OTHER._replace(number=2, names=("report",)))
+            world.isolate(False)
+            waiting = world.locks.ticket(OTHER.lease, 2)
+            assert waiting is not None
+            assert waiting.state == TicketState.WAITING
+
+
 # The synchronous client needs real sockets.
 test_submit_commits_at_the_majority.REAL_TIME = test_decision_moves_to_the_majority.REAL_TIME = True

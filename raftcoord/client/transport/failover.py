@@ -227,7 +227,7 @@ class Failover:
             raise codes.to_error(failure)
         if self._call.operation is LOCK and failure.code != codes.OVERLOADED and not isinstance(failure, _NotSent):
             self._nodes.unconfirmed_locks += 1
-            if failure.code not in (codes.CONNECTION_LOST, codes.UNAVAILABLE):
+            if failure.code != codes.CONNECTION_LOST:
                 self._nodes.stalled_locks += 1
         name = str(link)
         self._why[name] = extract_reason(failure)

@@ -22,7 +22,7 @@ lapsed_ticket_is_extended = replacing((AsyncLock, "renewed", _extend_unless_lost
 stale_grant_is_accepted = both(grant_without_barrier, lapsed_ticket_is_extended)
 """The node and the client each prevent a stale grant, so the bug needs both changes."""
 
-late_copy_is_ignored = replacing((_Lease, "expect_late_copy", lambda self, flow: None))
+late_copy_is_ignored = replacing((_Lease, "expect_late_copy", lambda self, number: None))
 request_stays_at_isolated_node = replacing(
     *((failover, name, lambda *_: False) for name in ("must_leave", "must_hand_over"))
 )
