@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 from raftcoord._frameworks.http import after_commit
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.completion import Completion
 from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.retry import RetryPolicy, finalize_result, run_request
 from raftcoord.client.txn.transaction import Transaction
@@ -87,6 +88,7 @@ def run_with_retries(
     work: Callable[[], _T],
     attempts: int,
     wrapped: type[Exception],
+    completion: Completion | None = None,
 ) -> _T:
     """Run ``work`` with the same retry rules as ``Client.run``.
 
@@ -110,7 +112,7 @@ def run_with_retries(
             raise as_unavailable(error) from error
         return result
 
-    result = run_request(request, run_attempt, RetryPolicy(attempts, _JITTER), lambda: last)
+    result = run_request(request, run_attempt, RetryPolicy(attempts, _JITTER), lambda: last, completion)
     if (run_hooks := request.if_committed.get(request.committed_by)) is not None:
         try:
             run_hooks()

@@ -31,7 +31,7 @@ class KeyLease:
     def __init__(self, store: Store, request: RequestId, txid: TxId, timeout: float) -> None:
         self._store, self._owner, self._due_ms = store, str(txid), store.now_ms() + round(timeout * 1000)
         self._id = sha256("\n".join(request).encode()).hexdigest()[:32]
-        self._is_pooled = self._is_ours = self._is_ended = self._has_tried = False
+        self._is_ours = self._is_ended = self._has_tried = False
 
     def try_acquire(self) -> bool:
         """Return whether the wait for the lease is over. Raises SqlError or ConnectionLost.
@@ -48,7 +48,6 @@ class KeyLease:
             return self._insert()
 
     def _insert(self) -> bool:
-        self._is_pooled = self._store.is_pooled
         try:
             self._is_ours = self._store.insert_lease(self._id, self._owner, self._due_ms)
         except SqlError as error:
@@ -62,7 +61,7 @@ class KeyLease:
 
     def release(self) -> None:
         self._is_ended = True
-        if self._is_pooled:  # the caller's transaction may occupy the pooler's last connection
+        if self._store.is_pooled:  # the caller's transaction may occupy the pooler's last connection
             start_in_thread(self._delete)
         else:
             self._delete()

@@ -30,6 +30,7 @@ from shop.models import Item, Order
 
 from raftcoord import Aborted, ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
 from raftcoord._internal.log_once import warn_once
+from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.databases.programs import Statement
 from raftcoord.django import atomic, conf, runtime, task, tx
@@ -39,6 +40,7 @@ from raftcoord.integrations.django_requests import AtomicRequests
 from raftcoord.participants.steps import RemoteStep
 from tests.steps import provider as providers
 from tests.steps.provider import Provider, async_charge, charge, confirm, fail_once
+from tests.steps.seats import Seats
 from tests.support.until import until
 
 KEY = "Idempotency-Key"
@@ -251,6 +253,26 @@ def test_settle_waits_until_participant_finishes_undo(raftcoord_django: Any, tmp
         raise KeyError(tx.call("parcels", {}))
     raftcoord_django.settle()
     assert undone == [17]
+
+
+@COMMITS
+def test_repeat_waits_for_completion(raftcoord_django: Any, tmp_path: Any, monkeypatch: Any) -> None:
+    def confirm_and_wait(*arguments: Any) -> Any:
+        may_confirm.set()
+        return wait_for_acks(*arguments)
+
+    def book(show: str) -> None:
+        tx.call(seats.hall, show)
+
+    may_confirm = threading.Event()
+    seats = Seats(tmp_path)
+    seats.before_confirm = lambda: may_confirm.wait(60)
+    raftcoord_django.serve(lambda: seats, seats.hall)
+    wait_for_acks = RequestExecutor.wait_for_acks
+    atomic(key=lambda show: show, timeout=60)(book)("opera")
+    monkeypatch.setattr(RequestExecutor, "wait_for_acks", confirm_and_wait)
+    atomic(key=lambda show: show, timeout=60, wait="completed")(book)("opera")
+    assert seats.sold == ["opera"]
 
 
 @COMMITS

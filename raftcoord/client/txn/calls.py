@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from raftcoord import limits
 from raftcoord.api import operations
@@ -45,6 +45,13 @@ BACKGROUND_TIMEOUT_S: Final = limits.BACKGROUND_REQUEST_MS / 1000
 
 _DECLINE_CAUSES: Final = (AbortCause.VOTED_NO, AbortCause.PARTICIPANT_FAILED)
 _RETRY_DELAY_S: Final = 0.02
+
+
+class CallChecks(Protocol):
+    """See KeyedCall."""
+
+    async def before_send(self, patience_s: float) -> None: ...
+    async def check_refusal(self, patience_s: float, *, may_prepare: bool) -> None: ...
 
 
 class ParticipantCalls:
@@ -106,7 +113,9 @@ class ParticipantCalls:
 
     # -- calling --------------------------------------------------------------------------------------------------
 
-    async def call(self, participant: str, payload: Payload, timeout: float | None, left: float) -> Payload:
+    async def call(
+        self, participant: str, payload: Payload, timeout: float | None, left: float, checks: CallChecks | None
+    ) -> Payload:
         """Implement ``Transaction.call``. ``left`` is the transaction's remaining time in seconds."""
         name = validate_name(participant, "participant")
         if name in self.called:
@@ -123,8 +132,12 @@ class ParticipantCalls:
         self._work.check_scopes()  # again, because another thread may have set a savepoint since the caller's check
         self.called.add(name)
         self.unsure.append(name)
+        deadline = self._io.time() + left
         try:
-            vote = await self._request_vote(name, payload, patience_s, left)
+            if checks is not None:  # after the lines above, so that a savepoint or commit in another task sees the call
+                await checks.before_send(patience_s)
+                left = deadline - self._io.time()
+            vote = await self._request_vote(name, payload, min(patience_s, left), left)
         except InDoubt as error:
             cause = error.cause if isinstance(error, VoteMissing) else AbortCause.CONNECTION_LOST
             reason = f"{error.why}; the participant may have prepared, so this transaction can only be aborted"
@@ -139,10 +152,14 @@ class ParticipantCalls:
             raise
         if vote.kind is VoteKind.YES:
             self.prepared.append(name)  # before the next line: Ctrl-C may come between the two
+        is_declined = vote.kind is VoteKind.NO and (vote.cause in _DECLINE_CAUSES or not vote.cause.retryable)
+        if is_declined and checks is not None:  # the vote stays unsure, so an interruption here prevents the commit
+            patience_s = min(patience_s, deadline - self._io.time())
+            await checks.check_refusal(patience_s, may_prepare=name in self._rolled_back)
         self.unsure.remove(name)
         if vote.kind is not VoteKind.NO:
             return vote.result
-        if vote.cause in _DECLINE_CAUSES or not vote.cause.retryable:
+        if is_declined:
             raise Declined(name, vote.reason, self._txid, vote.cause, vote.code)
         message = f"participant {name!r} could not accept the call and made no changes: {vote.reason}"
         raise ParticipantUnavailable(message, self._txid, name, vote.cause, vote.code)

@@ -14,7 +14,8 @@ What happens after a failed attempt depends on the error:
 - Any other exception: raise, even if its cause is a transient error.
 
 A retry starts only after the called participants have released the previous attempt's reservations, which could
-otherwise make them refuse it. A wait that times out counts as an attempt.
+otherwise make them refuse it. A wait that times out counts as an attempt. keyed_calls.py handles the reservations of
+other callers with the same key.
 
 Only this transaction's InDoubt is resolved, not one that the function raises for another transaction.
 """
@@ -37,6 +38,7 @@ from raftcoord.client.transport.deadlines import validate_attempts
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.abort_reason import make_abort_reason
 from raftcoord.client.txn.commit import CommitProtocol, wait_until_released
+from raftcoord.client.txn.completion import Completion
 from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import TookTooLong
 from raftcoord.client.txn.services import BlockClient
@@ -207,13 +209,17 @@ def run(
         attempt = Attempt(client, timeout, wait, request=request, isolation_level=level)
         return attempt.carry_out(work)
 
-    return run_request(
-        request, run_attempt, RetryPolicy(attempts, client._services().settings.env.rng), lambda: attempt
-    )
+    services = client._services()
+    policy = RetryPolicy(attempts, services.settings.env.rng)
+    return run_request(request, run_attempt, policy, lambda: attempt, Completion(services, wait, timeout))
 
 
 def run_request(
-    request: Request, run_attempt: Callable[[], _T], policy: RetryPolicy, last: Callable[[], TransactionBlock | None]
+    request: Request,
+    run_attempt: Callable[[], _T],
+    policy: RetryPolicy,
+    last: Callable[[], TransactionBlock | None],
+    completion: Completion | None,
 ) -> _T:
     """Run the retry loop in the calling thread, and return the request's result. See ``_run_request``."""
 
@@ -224,7 +230,7 @@ def run_request(
             raise _WrappedStopIteration(stop) from None
 
     try:
-        return run_now(_run_request(request, attempt, policy, last, sleep))
+        return run_now(_run_request(request, attempt, policy, last, completion, sleep))
     except _WrappedStopIteration as stopped:
         raise stopped.args[0] from None
 
@@ -238,6 +244,7 @@ async def _run_request(
     run_attempt: Callable[[], Awaitable[_T]],
     policy: RetryPolicy,
     last: Callable[[], TransactionBlock | None],
+    completion: Completion | None,
     pause: Callable[[float], object],
 ) -> _T:
     """Run a request with retries, and return its result.
@@ -272,6 +279,8 @@ async def _run_request(
         raise
     if request.must_undo(None):
         await request.call(request.undo)
+    if completion is not None:
+        await completion.wait_for_original(request)
     return result
 
 
@@ -418,5 +427,7 @@ async def run_async(
         attempt = AsyncAttempt(client, timeout, wait, request=request, isolation_level=level)
         return attempt.carry_out(work)
 
-    policy = RetryPolicy(attempts, client._services().settings.env.rng)
-    return await _run_request(request, run_attempt, policy, lambda: attempt, asyncio.sleep)
+    services = client._services()
+    policy = RetryPolicy(attempts, services.settings.env.rng)
+    completion = Completion(services, wait, timeout)
+    return await _run_request(request, run_attempt, policy, lambda: attempt, completion, asyncio.sleep)

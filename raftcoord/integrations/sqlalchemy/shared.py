@@ -211,7 +211,7 @@ class SharedSession:
                     raise
 
         try:
-            return run_with_retries(request, attempt, work, attempts, DBAPIError)
+            return run_with_retries(request, attempt, work, attempts, DBAPIError, session._atomic.make_completion())
         except FailedAfterCommit as failure:
             raise failure.error from failure.error.__cause__
         finally:

@@ -1,0 +1,117 @@
+"""Records which attempts of a key have called which participants; see client/txn/keyed_calls.py.
+
+A note is a row in rc_attempts. It is committed outside of the transaction, so it survives a crash. It has no request
+key, and a hash instead of a txid, so no release lists it as a failed attempt. Workers delete it when it is due.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from enum import StrEnum
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.log_once import warn_once
+from raftcoord._internal.user_code import start_in_thread
+from raftcoord.errors import ConfigError
+from raftcoord.steps.states import RequestId
+from raftcoord.steps.store import Store
+
+_log: Final = logging.getLogger("raftcoord.steps")
+
+_POOLER_WAIT_S: Final = 1.0
+"""How long a transaction that occupies one of a pooler's connections waits for a second one (s)."""
+_FULL_POOLER_WAIT_S: Final = 0.03
+_FULL_POOLER_S: Final = 10.0
+"""How long the shorter wait applies after a wait has timed out (s)."""
+_RISK: Final = "a participant may decline a keyed request because of that request's own reservation"
+
+
+class CallState(StrEnum):
+    """The state of a call's reservation. The values are stored."""
+
+    SENT = "sent"
+    """The participant may hold a reservation."""
+    DECLINED = "declined"
+    """The participant has never held one."""
+    RELEASED = "released"
+    """The participant may have held one, and has applied the abort."""
+
+
+class CallNote(NamedTuple):
+    """One attempt's call of one participant. ``deadline_ms`` is the end of its timeout, by the database's clock."""
+
+    state: CallState
+    txid: str
+    deadline_ms: int
+    participant: str
+
+    def format(self) -> str:
+        return " ".join(map(str, self))
+
+    @classmethod
+    def parse(cls, text: str) -> CallNote:
+        state, txid, deadline_ms, participant = text.split(" ", 3)
+        return cls(CallState(state), txid, int(deadline_ms), participant)
+
+
+class CallNotes:
+    """The notes of one key in one cluster. Another cluster could not tell the outcome of their transactions.
+
+    The methods block, and raise Unavailable. Each returns all notes of the key, or an empty list if a privilege is
+    missing or the pooler is full. ``has_connection`` returns whether the transaction occupies a connection.
+    """
+
+    def __init__(self, store: Store, cluster: str, request: RequestId, has_connection: Callable[[], bool]) -> None:
+        self._store = store
+        self._group = _hash(cluster, *request)
+        self._has_connection = has_connection
+
+    def read(self) -> list[CallNote]:
+        return self._read_after(lambda: None)
+
+    def add(self, note: CallNote) -> list[CallNote]:
+        return self._read_after(lambda: self._write(note, note.state, self._store.kept_ms))
+
+    def end(self, note: CallNote, state: CallState) -> list[CallNote]:
+        """Change the state of a SENT note. It is kept for the running calls that its reservation may have refused."""
+        return self._read_after(lambda: self._write(note, state, limits.TIMEOUT_MS_MAX))
+
+    def _write(self, note: CallNote, state: CallState, kept_ms: int) -> None:
+        text = note._replace(state=state).format()
+        replaced = None if state is note.state else note.format()
+        due_ms = max(self._store.now_ms(), note.deadline_ms) + kept_ms
+        self._store.write_call_note(self._group, _hash(note.txid, note.participant), text, due_ms, replaced)
+
+    def _read_after(self, write: Callable[[], None]) -> list[CallNote]:
+        store = self._store
+
+        def write_and_read() -> list[CallNote]:
+            try:
+                with store.convert_errors():
+                    write()
+                    return [CallNote.parse(text) for text in store.read_call_notes(self._group)]
+            except ConfigError as error:
+                warn_once(_log, f"{_RISK}: {error}")
+                return []
+
+        if not (store.is_pooled and self._has_connection()):
+            return write_and_read()
+        # Transactions that fill the pool would otherwise wait for each other until they time out.
+        was_full = monotonic() < store.pooler_full_at + _FULL_POOLER_S
+        wait_s = _FULL_POOLER_WAIT_S if was_full else _POOLER_WAIT_S
+        try:
+            notes: list[CallNote] = start_in_thread(write_and_read).result(wait_s)
+        except TimeoutError:
+            if not was_full:  # on a slow link, the shorter wait would otherwise renew itself permanently
+                store.pooler_full_at = monotonic()
+            warn_once(_log, f"{_RISK}, because the pooler had no free connection; give raftcoord a direct URL")
+            return []
+        return notes
+
+
+def _hash(*parts: str) -> str:
+    return sha256("\n".join(parts).encode()).hexdigest()[:32]
