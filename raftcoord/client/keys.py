@@ -47,7 +47,7 @@ def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
         raise LocalProtocolError(f"key must be a non-empty string that identifies the work, got {key!r:.60}")
     if type(created_ms) is not int or not _TIMESTAMP_MS_MIN <= created_ms <= _TIMESTAMP_MS_MAX:
         raise LocalProtocolError(
-            f"created_ms must be the key's creation time in Unix milliseconds, as an integer, got {created_ms!r:.60}"
+            f"created_ms must be an integer, the key's creation time in Unix milliseconds, got {created_ms!r:.60}"
         )
     if type(attempt) is not int or attempt < 0:
         raise LocalProtocolError(f"attempt must be a non-negative integer, got {attempt!r:.60}")

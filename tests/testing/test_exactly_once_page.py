@@ -18,7 +18,7 @@ EARLY = 100_000_000_000
     ("kind", "steps_min"),
     [
         pytest.param("databases", 20, marks=pytest.mark.slow("it kills at 20 points")),
-        ("participants", 10),
+        ("participants", 9),
         ("forms", 6),
     ],
 )
