@@ -99,6 +99,13 @@ groups:
         annotations:
           summary: "Participant {{ $labels.branch }} is connected to no node"
           description: "This has lasted for a minute. Run `raftcoord status` on its machine: it shows whether the nodes can be reached. If they can, the log of the participant says why they refuse it."
+      - alert: RaftcoordParticipantFailing
+        expr: sum by (job, branch) (increase(raftcoord_branch_aborts_total{cause=~"participant_failed|no_answer|connection_lost|unavailable", code=""}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Participant {{ $labels.branch }} keeps failing to vote"
+          description: "Its errors or timeouts have aborted transactions for 5 minutes. Run `raftcoord txn ls --state aborted`: it shows the reasons. Check the participant's log, its database and its last deploy."
       - alert: RaftcoordResourceUnreachable
         expr: max by (job, branch) (raftcoord_resource_reachable) == 0
         for: 1m

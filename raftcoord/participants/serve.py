@@ -53,6 +53,7 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 _AMOUNT_PATTERN: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 _SEVERAL_ACCOUNTS_PATTERN: Final = re.compile(r"=\s*-?[0-9]+\s*[,; ]")
+_LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(message)s"
 _RESTART_DELAY_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 10.0
 """Seconds to wait at exit for a participant thread's running requests."""
@@ -93,6 +94,8 @@ def serve(
 
     If the participant's ``run`` raises an exception other than RaftcoordError, the exception propagates to the caller.
 
+    RAFTCOORD_LOG_FORMAT and RAFTCOORD_LOG_LEVEL apply unless the program has already configured logging.
+
     Args:
         participant: A Participant, or a function that creates one. While the database is unreachable, the error is
             logged and the function is retried every second. If the database refuses the login, the process exits,
@@ -101,7 +104,7 @@ def serve(
         config: The configuration of one cluster, or a list of configurations. The default is the cluster in
             RAFTCOORD_URL or RAFTCOORD_CONFIG.
         on_ready: Called with ``ready_line`` when the first node of a cluster accepts the participant.
-        metrics: The address at which to serve Prometheus metrics. Requires the ``http`` extra.
+        metrics: The address at which to serve Prometheus metrics and ``/ready``. Requires the ``http`` extra.
 
     Raises:
         SystemExit: An error occurred and was printed to stderr. The exit code is 2 for a setup error, such as state
@@ -136,7 +139,19 @@ def run(
             f"participant {name} was not started, because this thread already runs an event loop. In a notebook or an "
             "async program, call raftcoord.participants.serve.serve_in_thread(participant, name, config) instead"
         )
+    _apply_log_variables(name)
     _run_with_restarts(participant, name, _resolve_clusters(name, config), on_ready, metrics)
+
+
+def _apply_log_variables(name: str) -> None:
+    """Configure logging if a log variable is set and the program has no handler for the participant's log."""
+    is_set = os.environ.get(logs.FORMAT_VARIABLE) or os.environ.get(logs.LEVEL_VARIABLE)
+    if not is_set or _log.hasHandlers():
+        return
+    try:
+        logs.log_to_stderr(_LOG_FORMAT, participant=name)
+    except ConfigError as error:  # earlier releases start with any value
+        _log.warning("participant %s ignores the log variables: %s", name, error)
 
 
 def serve_in_thread(
@@ -386,7 +401,7 @@ def _prepare_process(name: str) -> None:
     validate_name(name, "participant")
     daemon.exit_with_parent()
     os.umask(permissions.UMASK)
-    logs.log_to_stderr("%(asctime)s %(levelname)s %(message)s", participant=name)
+    logs.log_to_stderr(_LOG_FORMAT, participant=name)
 
 
 def accounts_of(options: Iterable[str]) -> dict[str, int]:
@@ -461,7 +476,8 @@ async def _run_workers(
         if metrics is not None:
             from raftcoord.telemetry.metrics import served
 
-            stack.enter_context(served(metrics, [worker.tally for worker in workers]))
+            checks = [worker._check_readiness for worker in workers]
+            stack.enter_context(served(metrics, [worker.tally for worker in workers], checks=checks))
 
         async def announce_ready(worker: Worker, cluster: str) -> None:
             await worker.ready.wait()

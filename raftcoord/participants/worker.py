@@ -271,6 +271,19 @@ class Worker:
         """Whether a request is waiting or running, or a branch is prepared."""
         return bool(self._queue or self._running or self._doubts.txids())
 
+    def _check_readiness(self) -> str:
+        """Return why the participant cannot vote, or "". This can be called from any thread.
+
+        The text omits addresses and the store's error, because the metrics port is unauthenticated.
+        """
+        if self._stopping:
+            return f"participant {self._label} is stopping"
+        if self._outage_since is not None:
+            return f"participant {self._label} cannot use its store; see its log"
+        if not self.ready.is_set():
+            return f"participant {self._label} is not connected to any node; see its log"
+        return ""
+
     def stop(self) -> None:
         """Make ``run`` return once the running requests are answered. The nodes send the others to another instance."""
         self._stopping = True

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Thread, Timer
 from typing import Any, Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
@@ -109,15 +110,23 @@ def _gauge(name: str, about: str, *labels: str) -> GaugeMetricFamily:
 
 
 @contextmanager
-def served(address: Address, tallies: Sequence[BranchTally], *others: Collector) -> Iterator[int]:
-    """Serve the metrics at ``address`` and yield the port. Raises ConfigError if the port cannot be opened."""
+def served(
+    address: Address, tallies: Sequence[BranchTally], *others: Collector, checks: Sequence[Callable[[], str]] = ()
+) -> Iterator[int]:
+    """Serve the metrics at ``address`` and yield the port. Raises ConfigError if the port cannot be opened.
+
+    With ``checks``, the path /ready reports readiness. Each check returns why the process is not ready, or "".
+    """
     registry = CollectorRegistry()
     for collector in (ProcessCollector, PlatformCollector, GCCollector):
         collector(registry=registry)
     for each in (BranchMetrics(tallies), *others):
         registry.register(each)
+    app = make_wsgi_app(registry)
+    if checks:
+        app = _with_readiness(app, checks)
     try:
-        server = _MetricsServer(address, make_wsgi_app(registry))
+        server = _MetricsServer(address, app)
     except OSError as error:
         why = error.strerror or error
         raise ConfigError(f"the port {address} for metrics cannot be opened: {why}; free it, or give another") from None
@@ -129,6 +138,19 @@ def served(address: Address, tallies: Sequence[BranchTally], *others: Collector)
     finally:
         server.shutdown()
         server.server_close()
+
+
+def _with_readiness(metrics: WSGIApplication, checks: Sequence[Callable[[], str]]) -> WSGIApplication:
+    def app(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        # Other paths, including /readyz, must keep returning 200, because deployed liveness probes may use them.
+        if environ["PATH_INFO"] != "/ready":
+            return metrics(environ, start_response)
+        reasons = [reason for check in checks if (reason := check())]
+        status = "503 Service Unavailable" if reasons else "200 OK"
+        start_response(status, [("Content-Type", "text/plain; charset=utf-8")])
+        return [f"{line}\n".encode() for line in reasons or ["ready"]]
+
+    return app
 
 
 class _MetricsServer(WSGIServer):

@@ -19,6 +19,7 @@ pytest.importorskip("prometheus_client")
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.telemetry.metrics import BranchMetrics
 from raftcoord.types import TxId
@@ -52,6 +53,8 @@ async def exported() -> tuple[set[str], set[str]]:
         world.served.consensus.links = {world.log.nodes[1].name: {"match": 1}}
         await Bank("a").join(world.served)
         await world.post("submit", txid=str(new_txid()), payloads={"a": 1})
+        await Bank("b", prepare=RpcError("internal", "a bug")).join(world.served)
+        await world.post("submit", txid=str(new_txid()), payloads={"b": 1})
         await world.post("complete", txid=str(new_txid()))
         families = list(text_string_to_metric_families((await world.http.get("/metrics")).text))
     families += BranchMetrics([tally()]).collect()
@@ -121,12 +124,20 @@ FIRING = {
     "RaftcoordCertificate": f"raftcoord_certificate_expiry_timestamp_seconds {29 * 86400}",
     "RaftcoordPreparedTooLong": 'raftcoord_prepared_oldest_age_seconds{branch="a"} 61',
     "RaftcoordParticipantAlone": 'raftcoord_connected_nodes{branch="a"} 0',
+    "RaftcoordParticipantFailing": 'raftcoord_branch_aborts_total{branch="a",cause="participant_failed"} 0+1x20',
     "RaftcoordResourceUnreachable": 'raftcoord_resource_reachable{branch="a"} 0',
     "RaftcoordBranchProblem": 'raftcoord_branch_problem{branch="a",problem="no_resolver"} 1',
     "RaftcoordOverdueWork": 'raftcoord_overdue_oldest_age_seconds{branch="a",work="undos"} 11',
     "RaftcoordLeftAlone": 'raftcoord_left_alone_branches{branch="a"} 1',
 }
 """Per-minute samples that fire exactly one alert each. 0+1x20 increases by one, 20 times."""
+
+HARMLESS_ABORTS = {
+    'cause="voted_no"': "0+100x20",
+    'cause="unavailable",code="seat-held"': "0+100x20",
+    'cause="participant_failed"': "0 0 50+0x18",
+}
+"""Refusals and a single burst of failures, which fire no alert."""
 
 
 def test_every_alert_has_firing_samples() -> None:
@@ -150,6 +161,10 @@ def test_alerts_fire_on_their_samples(tmp_path: Path) -> None:
             for kind, value in (("expiry", 7200), ("overdue", overdue_s))
         ]
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [expected | {"eval_time": "15m"}]})
+    for labels, values in HARMLESS_ABORTS.items():
+        series = [{"series": _of_job(f'raftcoord_branch_aborts_total{{branch="a",{labels}}}'), "values": values}]
+        silent = {"expr": 'count_over_time(ALERTS{alertstate="firing"}[15m])', "eval_time": "15m"}
+        tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [silent]})
     written = tmp_path / "tests.yml"
     written.write_text(yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}))
     done = subprocess.run(["promtool", "test", "rules", written], capture_output=True, text=True, check=False)

@@ -7,6 +7,8 @@ import socket
 import subprocess
 import sys
 import urllib.request
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -72,6 +74,40 @@ def test_connected_nodes_gauge_drops_to_zero(tmp_path: Path) -> None:
                 await node.stop()
                 await async_until(lambda: not worker.ready.is_set())
                 assert (await asyncio.to_thread(scraped, port))["raftcoord_connected_nodes", "bank-a"] == 0
+
+    asyncio.run(test())
+
+
+def get_readiness(port: int) -> tuple[int, str]:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+        connection.request("GET", "/ready")
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def test_ready_needs_a_node_and_a_working_store(tmp_path: Path) -> None:
+    class Troubled(Toy):
+        trouble = ""
+
+        def state_trouble(self) -> str:
+            return self.trouble
+
+    async def test() -> None:
+        node = FakeNode()
+        toy = Troubled(tmp_path)
+        async with serving(toy, node) as worker:
+            with served(HERE, [worker.tally], checks=[worker._check_readiness]) as port:
+                toy.trouble = "db.internal is down"
+                await node.prepare(TxId.new(), "one")
+                assert get_readiness(port) == (503, "participant bank-a cannot use its store; see its log\n")
+                toy.trouble = ""
+                await node.prepare(TxId.new(), "two")
+                assert get_readiness(port) == (200, "ready\n")
+                await node.stop()
+                await async_until(lambda: not worker.ready.is_set())
+                assert get_readiness(port) == (503, "participant bank-a is not connected to any node; see its log\n")
+                worker.stop()
+                assert get_readiness(port) == (503, "participant bank-a is stopping\n")
 
     asyncio.run(test())
 

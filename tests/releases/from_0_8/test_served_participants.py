@@ -1,0 +1,82 @@
+"""``serve`` reports readiness and applies the log variables. Existing probes and log handlers keep working."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import signal
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, redirect_stderr
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord.config import Address
+from raftcoord.participants.serve import serve
+from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.processes.ports import find_free_ports
+from tests.releases.pairs import Pair
+from tests.support.until import until
+
+pytest.importorskip("prometheus_client")
+pytestmark = pytest.mark.slow("it runs programs on two releases")
+
+
+def get_status(port: int, path: str) -> int:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().status
+
+
+def while_serving(probe: Callable[[int], Any]) -> Any:
+    """Serve a participant whose nodes are down, and call ``probe`` with its metrics port."""
+    config = write_local_config(Path.cwd())
+    (port,) = find_free_ports(1)
+
+    def probe_and_stop() -> Any:
+        try:
+            until(lambda: get_status(port, "/metrics"))
+            return probe(port)
+        finally:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(probe_and_stop)
+        serve(lambda: SqliteParticipant(Path("bank.db")), "bank", config, metrics=Address("127.0.0.1", port))
+        return result.result()
+
+
+def probe_without_nodes() -> Any:
+    return while_serving(lambda port: {path: get_status(port, path) for path in ("/ready", "/readyz", "/livez", "/")})
+
+
+def log_a_line(variables: dict[str, str], own_format: str) -> str:
+    """Return the first word of a warning as it is logged, or "" if it is filtered."""
+    os.environ.update(variables)
+    with redirect_stderr(io.StringIO()) as log:
+        if own_format:
+            logging.basicConfig(format=own_format)
+        while_serving(lambda port: logging.getLogger("raftcoord.participants").warning("sample"))
+    return next((line.split()[0] for line in log.getvalue().splitlines() if "sample" in line), "")
+
+
+def test_only_ready_fails_without_nodes(pair: Pair) -> None:
+    others = {"/readyz": 200, "/livez": 200, "/": 200}
+    pair.changed(probe_without_nodes, before=others | {"/ready": 200}, now=others | {"/ready": 503})
+
+
+def test_log_format_applies_unless_logging_is_configured(pair: Pair) -> None:
+    pair.changed(log_a_line, {"RAFTCOORD_LOG_FORMAT": "json"}, "", before="sample", now='{"time":')
+    pair.same(log_a_line, {"RAFTCOORD_LOG_FORMAT": "json"}, "own %(message)s", result="own")
+
+
+@pytest.mark.nightly
+def test_only_a_valid_log_level_changes_logging(pair: Pair) -> None:
+    pair.changed(log_a_line, {"RAFTCOORD_LOG_LEVEL": "error"}, "", before="sample", now="")
+    pair.same(log_a_line, {"RAFTCOORD_LOG_LEVEL": "LOUD"}, "", result="sample")
+    pair.same(log_a_line, {}, "", result="sample")
