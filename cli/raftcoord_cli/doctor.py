@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from raftcoord.admin.doctor.findings import DoctorReport, Row
+    from raftcoord.admin.doctor.participant_reader import ParticipantSource
     from raftcoord.api.answers import ActRow
     from raftcoord.config import Config
 
@@ -33,14 +34,31 @@ _STYLES: Final = {"OK": "green", "NOTE": "cyan", "WARNING": "yellow", "ERROR": "
 CONFIRMATION_PHRASE = "what was forgotten stays forgotten"
 
 
-def _parse_participant_files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Path]:
+def parse_participant_sources(
+    ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]
+) -> dict[str, ParticipantSource]:
+    """Parse the values of --participant. Errors do not show a value, because it may contain a password."""
     found = {}
     for each in given:
-        name, separator, file = each.partition("=")
-        if not (name and separator and file):
-            raise click.BadParameter(f"{each!r} must have the form NAME=FILE, such as bank-a=/var/lib/bank/bank-a.db")
-        found[name] = Path(file)
+        name, _, source = each.partition("=")
+        if not (name and source) or "://" in name:
+            raise click.BadParameter(
+                "it must have the form NAME=FILE or NAME=URL, such as bank-a=postgresql://app@db1/bank"
+            )
+        found[name] = _parse_source(name, source)
     return found
+
+
+def _parse_source(name: str, source: str) -> ParticipantSource:
+    from raftcoord.databases.resource_config import ResourceConfig
+    from raftcoord.errors import ConfigError
+
+    if "://" not in source:
+        return Path(source)
+    try:
+        return ResourceConfig.from_url(name, source)
+    except ConfigError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 @click.command()
@@ -49,17 +67,18 @@ def _parse_participant_files(ctx: click.Context, parameter: click.Parameter, giv
 )
 @click.option(
     "--participant",
-    "files",
+    "sources",
     multiple=True,
-    metavar="NAME=FILE",
-    callback=_parse_participant_files,
-    help="The file of a local SQLite participant to audit. Requires --audit. Repeatable.",
+    metavar="NAME=URL",
+    callback=parse_participant_sources,
+    help="A participant to audit, with the URL of its SQL database or the file of `participant run`. Requires --audit. "
+    "Repeatable.",
 )
 @click.option(
     "--strict", is_flag=True, help="Report an error if work is overdue, or if no resolver checks for overdue work."
 )
 @with_cluster
-def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, output: Output) -> int:
+def doctor(audit: bool, strict: bool, sources: dict[str, ParticipantSource], config: Config, output: Output) -> int:
     """Find problems with nodes, databases, clocks and disks, and show how to fix them.
 
     The command checks every node and resource in cluster.yaml, and changes nothing. Run it on each machine that has a
@@ -70,7 +89,8 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
     With RAFTCOORD_URL=none, it checks the database, and always reports failing, held and overdue work as errors.
 
     --audit compares every transaction in the ledger with the databases, while they are in use. Run it after a
-    recovery, or after a database was restored from a backup.
+    recovery, or after a database was restored from a backup. Pass each participant with --participant. The summary
+    names those that were not read.
 
     \b
     Exit code: 0  no errors; there may be warnings
@@ -85,8 +105,8 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
             "--strict cannot be combined with --audit, because an audit does not run the health checks"
         )
     if audit:
-        return _run_audit(config, files, output)
-    if files:
+        return _run_audit(config, sources, output)
+    if sources:
         raise click.UsageError("--participant goes with --audit")
     from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
     from raftcoord.admin.doctor.nodes import escalate_work_warning
@@ -176,8 +196,8 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
     )
 
 
-def _run_audit(config: Config, files: dict[str, Path], output: Output) -> int:
-    """Compare databases and participant ``files`` with the ledger, print the findings, and return the exit code."""
+def _run_audit(config: Config, sources: dict[str, ParticipantSource], output: Output) -> int:
+    """Compare databases and participants with the ledger, print the findings, and return the exit code."""
     from raftcoord.admin.doctor import audit
 
     def print_line(found: audit.AuditFinding) -> None:
@@ -187,21 +207,25 @@ def _run_audit(config: Config, files: dict[str, Path], output: Output) -> int:
         )
         output.print_line(found.to_json(), text)
 
-    if not config.resources and not files:
+    if not config.resources and not sources:
         click.echo(
-            "warning: no database is configured here, so none is compared. Run the audit where the application runs, "
-            "or set RAFTCOORD_RESOURCES",
+            "warning: no database is configured here, so none is compared. For participants, pass --participant "
+            "NAME=URL. For resources, run the audit where the application runs, or set RAFTCOORD_RESOURCES",
             err=True,
         )
-    report = audit.audit(config, files, print_line)
+    report = audit.audit(config, sources, print_line)
     for name, why in report.unheard.items():
         output.print_progress(f"{name} was not compared: {why}")
-    output.print_line(
-        asdict(report),
+    summary = (
         f"{format_count(report.contradictions, 'contradiction')}; "
         f"{format_count(report.agree, 'branch agrees', 'branches agree')}, {report.lost} wait for an operator, "
-        f"{report.unknown} are no longer known on one side",
+        f"{report.unknown} are no longer known on one side"
     )
+    if unread := sorted([*report.skipped, *report.unheard]):
+        summary += f"; not read: {', '.join(unread)}"
+    if report.skipped:
+        summary += " (to read a participant, pass --participant NAME=URL)"
+    output.print_line(asdict(report), summary)
     if report.contradictions:
         return BROKEN
     return UNAVAILABLE if report.unheard else USAGE if report.lost else 0

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftcoord_cli.doctor import parse_participant_sources
 from raftcoord_cli.errors import ABORTED, IN_DOUBT, UNAVAILABLE
 from raftcoord_cli.job import explain_key, explain_txid
 from raftcoord_cli.options import (
@@ -28,6 +29,7 @@ from raftcoord_cli.submit import parse_key_options
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
+    from raftcoord.admin.doctor.participant_reader import ParticipantSource
     from raftcoord.api.answers import DamagePage, DamageRow, Row
     from raftcoord.api.explain import Why
     from raftcoord.api.tracing import BranchVote
@@ -595,6 +597,14 @@ def _txids_waiting_for(client: Client, branch: str) -> list[TxId]:
 @click.option(
     "--without", multiple=True, metavar="NAME", help="A service whose branch is not part of the commit. Repeatable."
 )
+@click.option(
+    "--participant",
+    "sources",
+    multiple=True,
+    metavar="NAME=URL",
+    callback=parse_participant_sources,
+    help="A participant whose records to check first, as for `doctor --audit`. Repeatable.",
+)
 @with_who
 @click.option("--why", required=True, help="A short explanation of why you are recording this outcome.")
 @with_cluster
@@ -603,6 +613,7 @@ def record(
     outcome: str,
     branches: tuple[str, ...],
     without: tuple[str, ...],
+    sources: dict[str, ParticipantSource],
     who: str,
     why: str,
     config: Config,
@@ -614,11 +625,14 @@ def record(
     other branches: if one is committed, the transaction was committed. Each --branch then applies the outcome. An
     abort is refused if a resource has a commit marker of the transaction.
 
+    With --participant, nothing is recorded if that participant's records contradict the outcome or cannot be read.
+
     The branch of a service that joins transactions commits only if --branch names it, and is rolled back otherwise. If
     a resource has such a branch, you must name it with --branch or --without.
 
     Exit code 0: committed; 3: aborted.
     """
+    from raftcoord.admin.doctor.evidence import check_outcome
     from raftcoord.resolver.lost import check_can_roll_back, find_markers
     from raftcoord.types import TxId, Verdict
 
@@ -633,6 +647,7 @@ def record(
             names, unreadable = find_markers(config.resources, client.cluster_id(), parsed, _MARKERS_TIMEOUT_S)
             check_can_roll_back(parsed, names, "Record it as committed")
             _warn(_describe_unchecked(unreadable))
+        _warn(check_outcome(client, sources, TxId.parse(txid), verdict, branches))
         return _print_outcome(client.record_outcome(txid, verdict, branches, who, why), output)
 
 

@@ -17,22 +17,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE
 from raftcoord.admin import advice
-from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, ResourceReader, Unreadable
+from raftcoord.admin.doctor.branch_readers import BranchReader, ResourceReader, Unreadable
+from raftcoord.admin.doctor.evidence import Evidence
+from raftcoord.admin.doctor.participant_reader import ParticipantReader, ParticipantSource, open_participant
 from raftcoord.api import operations
-from raftcoord.api.answers import Row
+from raftcoord.api.answers import ParticipantRow, Row
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases.programs import BranchStatus
-from raftcoord.errors import RaftcoordError
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tls.keyring import node_credentials
 from raftcoord.types import State, TxId
 
@@ -53,6 +55,15 @@ _MANUAL_REPAIR_ADVICE: Final = (
 _PAST_HORIZON_ADVICE: Final = (
     "the transaction is older than the horizon, so no outcome can be recorded: check the other branches, and finish "
     "this one manually"
+)
+_PARTICIPANT_REPAIR_ADVICE: Final = (
+    "make this branch's changes to the participant's database manually. Do not submit the transaction again, and do "
+    "not repeat calls to other services. In the same database transaction, first run"
+)
+_FORGOTTEN_ADVICE: Final = (
+    "the participant may cancel this branch when it starts. If another branch or the application's log shows a commit, "
+    "keep the participant stopped until you have finished the branch by hand "
+    "(docs/operations/troubleshoot.md#finish-a-branch-by-hand)"
 )
 
 
@@ -84,7 +95,8 @@ class AuditReport:
 
     ``agree`` counts the branches that match the ledger. ``unknown`` counts the branches that could not be compared,
     because the decision or the branch's own record is no longer available. ``unheard`` holds the error for each
-    participant or resource that could not be read completely.
+    participant or resource that could not be read completely. ``skipped`` lists the other participants and
+    resources that the ledger names, and for which no database was given.
     """
 
     agree: int = 0
@@ -92,27 +104,28 @@ class AuditReport:
     lost: int = 0
     unknown: int = 0
     unheard: dict[str, str] = field(default_factory=dict)
+    skipped: list[str] = field(default_factory=list)
 
 
-def audit(config: Config, files: Mapping[str, Path], on_finding: Callable[[AuditFinding], None]) -> AuditReport:
-    """Compare every resource in ``config`` and the given SQLite participants with the ledger.
+def audit(
+    config: Config, sources: Mapping[str, ParticipantSource], on_finding: Callable[[AuditFinding], None]
+) -> AuditReport:
+    """Compare every resource in ``config`` and the given participants with the ledger.
 
-    ``files`` maps participant names to their files, and ``on_finding`` is called with each finding. This function
-    blocks, and raises Unavailable if the nodes are unreachable.
+    ``sources`` is keyed by participant name, and ``on_finding`` is called with each finding. This function blocks, and
+    raises Unavailable if the nodes are unreachable.
     """
     with (
         Client.from_config(config, name="audit", credentials=node_credentials(config.tls)) as client,
         ExitStack() as stack,
     ):
         cluster, report = client.cluster_id(), AuditReport()
-        identities = {row.name: row.identity for row in client.participants()} if files else {}
-        opening: dict[str, Callable[[], BranchReader]] = {
-            **{each.name: partial(ResourceReader, each, cluster) for each in config.resources},
-            **{
-                name: partial(AccountsReader, name, file, cluster, identities.get(name, ""))
-                for name, file in files.items()
-            },
-        }
+        identities = {row.name: row.identity for row in client.participants()}
+        opening: dict[str, Callable[[], BranchReader]] = {}
+        for resource in config.resources:
+            opening[resource.name] = partial(_open_resource, resource, cluster, identities.get(resource.name, ""))
+        for name, source in sources.items():
+            opening[name] = partial(open_participant, name, source, cluster, identities.get(name, ""))
         readers = []
         for name, opened in opening.items():
             try:
@@ -121,6 +134,30 @@ def audit(config: Config, files: Mapping[str, Path], on_finding: Callable[[Audit
                 report.unheard[name] = str(error)
         Audit(client, readers, on_finding, report, config.retention_ms).run()
         return report
+
+
+def _open_resource(resource: ResourceConfig, cluster: str, identity: str) -> BranchReader:
+    """Return a reader for a configured database. ``identity`` is set if a participant has the same name."""
+    if identity and _is_used_by_participant(resource, cluster, identity):
+        return ParticipantReader(resource, cluster, identity)
+    return ResourceReader(resource, cluster)
+
+
+def _is_used_by_participant(resource: ResourceConfig, cluster: str, identity: str) -> bool:
+    """Return whether the database has the participant's state, and no later commit as a resource.
+
+    A participant writes no markers, so all its commits would appear to be lost if it were audited as a resource.
+    """
+    try:
+        participant = ParticipantReader(resource, cluster, identity)
+    except RaftcoordError:
+        return False
+    with closing(participant):
+        newest_commit = participant.list_committed(_TXID_MIN, _TXID_MAX, 1)
+    with suppress(ConfigError), closing(ResourceReader(resource, cluster)) as markers:
+        if markers.list_prepared() or markers.list_committed(_TXID_MIN, _TXID_MAX, 1) > newest_commit:
+            return False
+    return True
 
 
 class Audit:
@@ -145,13 +182,22 @@ class Audit:
         self._retention_ms = retention_ms
         self._lost_until_ms = 0
         self._services: set[str] = set()
+        self._participants: dict[str, ParticipantRow] = {}
 
     def run(self) -> None:
+        self._participants = {row.name: row for row in self._client.participants()}
         self._lost_until_ms = self._client.node_info().get("lost_until_ms", 0)
         if self._lost_until_ms:
             self._check_lost_decisions()
+        self._check_forgotten_decisions()
+        names = set(self._participants)
         for since, before, rows in self._iter_decision_pages():
-            self._for_each_reader(lambda reader: self._compare_txid_range(reader, since, before, rows))  # noqa: B023 - called at once
+            names.update(name for row in rows if row["state"] is State.COMMITTED for name in row["branches"])
+            self._for_each_reader(partial(self._compare_txid_range, since=since, before=before, rows=rows))
+        self._report.skipped = sorted(names - self._reader_names() - self._report.unheard.keys())
+
+    def _reader_names(self) -> set[str]:
+        return {reader.name for reader in self._readers}
 
     def _for_each_reader(self, check: Callable[[BranchReader], None]) -> None:
         """Call ``check`` with each reader. A reader that fails is excluded from the rest of the audit."""
@@ -181,7 +227,7 @@ class Audit:
             is_last = len(committed) < limits.ROWS_MAX
             reached = since if is_last else committed[-1]
             known = {row["txid"]: row for row in rows if reached <= row["txid"] < before}
-            self._check_committed(reader.name, committed, known)
+            self._check_committed(reader, committed, known)
             for txid in committed:
                 known.pop(txid, None)
             self._check_missing_commits(reader, known)
@@ -189,7 +235,8 @@ class Audit:
 
     # -- committed in the database --------------------------------------------------------------------------------
 
-    def _check_committed(self, name: str, txids: list[TxId], known: Mapping[TxId, Row]) -> None:
+    def _check_committed(self, reader: BranchReader, txids: list[TxId], known: Mapping[TxId, Row]) -> None:
+        name = reader.name
         past_ms = 0 if known.keys() >= set(txids) else max(self._horizon_ms(), self._lost_until_ms)
         for txid in txids:
             row = known.get(txid)
@@ -204,8 +251,17 @@ class Audit:
                 name in row["branches"] or row["reason"]
             ):  # an operator who records a COMMIT names only the open branches
                 self._report.agree += 1
+            elif isinstance(reader, ParticipantReader) and self._may_list_other_name(row, name):
+                self._report.unknown += 1
             else:
                 self._report_contradiction(txid, name, "committed", "COMMITTED without this branch", _UNDO_ADVICE)
+
+    def _may_list_other_name(self, row: Row, name: str) -> bool:
+        """Return whether the decision may list participant ``name`` under an earlier or later name."""
+        if not self._participants.keys() >= {name, *row["branches"]}:  # a forgotten name has no identity to compare
+            return True
+        identity = self._participants[name].identity
+        return any(self._participants[branch].identity == identity for branch in row["branches"])
 
     def _fetch_row(self, txid: TxId) -> Row | None:
         """Fetch a transaction's ledger row, or return None if the transaction is forgotten.
@@ -237,6 +293,10 @@ class Audit:
         for txid, row in due.items():
             is_open = name in row["outstanding"]
             match statuses[txid]:
+                case BranchStatus.ABSENT if isinstance(reader, ParticipantReader):
+                    # A participant records what it has pruned, so the txid's age does not matter.
+                    fix = self._format_participant_repair(reader, row)
+                    self._report_contradiction(txid, name, "not committed", "COMMITTED", fix)
                 case BranchStatus.ABSENT if txid.ms < past_ms:
                     # The marker was deleted after the transaction finished. A restored ledger or a lagging node can
                     # still list the transaction.
@@ -258,6 +318,16 @@ class Audit:
                     self._report.unknown += 1
                 case _:
                     self._report.agree += 1
+
+    def _format_participant_repair(self, reader: ParticipantReader, row: Row) -> str:
+        fix = f"{_PARTICIPANT_REPAIR_ADVICE}: {reader.format_repair_sql(row['txid'])}"
+        binding = self._participants.get(reader.name)
+        if binding is not None and row["at_ms"] < binding.at_ms:
+            return (
+                "the name was bound to this database after the commit, so check whether the changes belong here and "
+                f"are missing. If so, {fix}"
+            )
+        return fix
 
     def _horizon_ms(self) -> int:
         """Return the highest horizon that any node reports. Records before it may have been deleted."""
@@ -284,18 +354,33 @@ class Audit:
             if answer.state is State.FORGOTTEN and answer.code == LOST_CODE:
                 self._report_lost(txid, names, horizon_ms)
 
+    def _check_forgotten_decisions(self) -> None:
+        """Report participants' prepared branches whose decision was deleted, as after the restore of an old backup."""
+        prepared: dict[TxId, list[str]] = {}
+
+        def collect_prepared(reader: BranchReader) -> None:
+            if isinstance(reader, ParticipantReader):
+                for txid in reader.list_prepared():
+                    prepared.setdefault(txid, []).append(reader.name)
+
+        self._for_each_reader(collect_prepared)
+        for txid, names in sorted(prepared.items()):
+            answer = self._client.status(txid)
+            if answer.state is not State.FORGOTTEN or answer.code == LOST_CODE:
+                continue
+            evidence = self._collect_evidence(txid)
+            for name in names:
+                if name in evidence.prepared:  # otherwise it has finished since the first read
+                    self._report_waiting(evidence, name, "its decision is no longer kept", _FORGOTTEN_ADVICE)
+
+    def _collect_evidence(self, txid: TxId) -> Evidence:
+        evidence = Evidence(txid)
+        self._for_each_reader(evidence.add)
+        return evidence
+
     def _report_lost(self, txid: TxId, names: list[str], horizon_ms: int) -> None:
-        committed: list[str] = []
-        silent: list[str] = []
-
-        def check(reader: BranchReader) -> None:
-            match reader.read_statuses([txid])[txid]:
-                case BranchStatus.COMMITTED:
-                    committed.append(reader.name)
-                case BranchStatus.UNKNOWN:
-                    silent.append(reader.name)
-
-        self._for_each_reader(check)
+        evidence = self._collect_evidence(txid)
+        committed = evidence.committed
         outcome = "committed" if committed else "aborted"
         unproven = [name for name in names if committed and name in self._services]
         options = "".join(f" --branch {name}" for name in names if name not in unproven)
@@ -313,14 +398,15 @@ class Audit:
             )
         if txid.ms < horizon_ms:
             fix = _PAST_HORIZON_ADVICE
-        others = f"{', '.join(committed)} committed it" if committed else "none of the checked branches has committed"
-        if silent and not committed:
-            others = f"no branch shows that it was committed, and {', '.join(silent)} may have deleted its record"
         for name in names:
-            self._report.lost += 1
-            self._on_finding(
-                AuditFinding(txid, name, f"prepared; {others}", "its decision may be lost", fix, lost=True)
-            )
+            self._report_waiting(evidence, name, "its decision may be lost", fix)
+
+    def _report_waiting(self, evidence: Evidence, name: str, ledger: str, fix: str) -> None:
+        unread = sorted(self._participants.keys() - self._reader_names())
+        if unread and not evidence.committed:
+            fix = f"first check the participants that were not read ({', '.join(unread)}); {fix}"
+        self._report.lost += 1
+        self._on_finding(AuditFinding(evidence.txid, name, f"prepared; {evidence.describe()}", ledger, fix, lost=True))
 
     def _report_contradiction(self, txid: TxId, name: str, shown: str, ledger: str, fix: str) -> None:
         self._report.contradictions += 1

@@ -195,4 +195,7 @@ class AccountsReader:
         try:
             return self._db.execute(sql, parameters).fetchall()
         except sqlite3.Error as error:
-            raise Unreadable(f"{self._file} cannot be read as a SQLite participant's file: {error}") from None
+            raise Unreadable(
+                f"{self._file} cannot be read as a SQLite participant's file: {error}. For a DatabaseParticipant or a "
+                "saga step, pass its sqlite:/// URL"
+            ) from None

@@ -1,0 +1,145 @@
+"""Reads the branches in the database of a ``DatabaseParticipant`` or a saga step (participants/records.py).
+
+The participant may be running. All access is read-only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord._internal.env import wall_ms
+from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, Unreadable
+from raftcoord.core.participant import BranchState
+from raftcoord.databases import drivers
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import execute
+from raftcoord.errors import ConfigError
+from raftcoord.participants.records import Records
+from raftcoord.types import TxId
+
+ParticipantSource = Path | ResourceConfig
+"""The file of `raftcoord participant run`, or the database of any other participant."""
+
+_LOOKUPS_MAX: Final = 200
+"""Txids per query. SQLite allows 500 terms in a UNION."""
+
+_STATUS_BY_STATE: Final = {
+    BranchState.PREPARED: BranchStatus.PREPARED,
+    BranchState.COMMITTED: BranchStatus.COMMITTED,
+    BranchState.ABORTED: BranchStatus.ABSENT,
+    BranchState.UNKNOWN: BranchStatus.ABSENT,
+    BranchState.EXPIRED: BranchStatus.UNKNOWN,
+}
+
+
+def open_participant(name: str, source: ParticipantSource, cluster: str, identity: str) -> BranchReader:
+    """Return a reader for participant ``name``. Raises RaftcoordError if ``source`` is unreadable or another's."""
+    if isinstance(source, Path):
+        return AccountsReader(name, source, cluster, identity)
+    return ParticipantReader(source, cluster, identity)
+
+
+class ParticipantReader:
+    """A BranchReader for a participant's database.
+
+    ``database.name`` is the participant's name in transactions. Its rows may be stored under another name, so they are
+    found by the ``identity`` that the ledger has for it. If that is "", the two names must be equal.
+
+    Raises RaftcoordError if the database is unreachable, is a replica, or does not have the participant's state.
+    """
+
+    def __init__(self, database: ResourceConfig, cluster: str, identity: str) -> None:
+        self.name = str(database.name)
+        self._database = database
+        with self._translate_errors():
+            self._session = drivers.connect(database.url())
+        try:
+            self._refuse_replica()
+            self._stored_name = self._find_stored_name(cluster, identity)
+        except BaseException:
+            self.close()
+            raise
+        self._records = Records(self._stored_name)
+
+    def _refuse_replica(self) -> None:
+        with self._translate_errors():
+            may_be_behind = self._session.run(self._session.dialect.may_be_behind())
+        if may_be_behind:
+            raise ConfigError(f"{self._database.shown()} is a replica or a read-only server; use the primary instead")
+
+    def _find_stored_name(self, cluster: str, identity: str) -> str:
+        """Return the name under which raftcoord_branches has the participant's branches of ``cluster``."""
+        rows = self._read("SELECT participant, identity, cluster FROM raftcoord_participants")
+        identities = {name: stored for name, stored, _ in rows}
+        identity = identity or identities.get(self.name, "")
+        names: list[str] = [name for name, stored, joined in rows if stored == identity and joined == cluster]
+        if not names:
+            raise ConfigError(
+                f"{self._database.shown()} does not have the state of participant {self.name!r} for cluster {cluster}; "
+                "pass the name that `raftcoord participant ls` shows, and the URL that this participant uses"
+            )
+        # The first cluster may also have a row NAME@CLUSTER, but its branches are under the plain name.
+        found = min(names, key=lambda name: "@" in name)
+        if "'" in found or "\\" in found:  # the name becomes part of SQL statements
+            raise ConfigError(f"the table raftcoord_participants has the invalid name {found!r}")
+        return found
+
+    def list_committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
+        rows = self._read(
+            f"SELECT txid FROM raftcoord_branches WHERE participant = '{self._stored_name}' AND state = 'committed' "
+            f"AND txid >= '{since.hex()}' AND txid < '{before.hex()}' ORDER BY txid DESC LIMIT {limit}"
+        )
+        return [TxId.parse(txid) for (txid,) in rows]
+
+    def list_prepared(self) -> frozenset[TxId]:
+        with self._translate_errors():
+            return frozenset(self._records.list_prepared(self._session))
+
+    def read_statuses(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
+        """Return the state of each transaction's branch, or UNKNOWN if its row may have been pruned."""
+        return {txid: _STATUS_BY_STATE[state] for txid, state in self._read_states(list(txids)).items()}
+
+    def has_aborted(self, txid: TxId) -> bool:
+        """Return whether the participant has recorded an abort of its branch."""
+        return self._read_states([txid])[txid] is BranchState.ABORTED
+
+    def _read_states(self, txids: Sequence[TxId]) -> dict[TxId, BranchState]:
+        states: dict[TxId, BranchState] = {}
+        for start in range(0, len(txids), _LOOKUPS_MAX):
+            batch = txids[start : start + _LOOKUPS_MAX]
+            with self._translate_errors():
+                # Only the greatest pruned txid shows what was pruned. The txid of a keyed submit can be old and intact.
+                found = self._records.find_all(self._session, batch, now_ms=0, retention_ms=0, ahead=None)
+            states.update({txid: state for txid, (state, _) in found.items()})
+        return states
+
+    def format_repair_sql(self, txid: TxId) -> str:
+        """Return SQL with which an operator records a missing commit. It fails if the commit is already recorded."""
+        values = f"'{self._stored_name}', '{txid}', 'committed', {wall_ms()}, ''"
+        insert = f"INSERT INTO raftcoord_branches VALUES ({values})"
+        if not self.has_aborted(txid):
+            return insert
+        aborted = f"participant = '{self._stored_name}' AND txid = '{txid}' AND state = 'aborted'"
+        return f"DELETE FROM raftcoord_branches WHERE {aborted}; {insert}"
+
+    def has_joined_service(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        self._session.close()
+
+    def _read(self, sql: str) -> Sequence[Sequence[Any]]:
+        with self._translate_errors():
+            return execute(self._session, sql, reads=True).rows
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (SqlError, ConnectionLost) as error:
+            why = self._database.scrub(str(error))
+            raise Unreadable(f"{self._database.shown()} cannot be read as a participant's database: {why}") from None

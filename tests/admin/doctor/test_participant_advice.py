@@ -1,0 +1,186 @@
+"""An operator who follows the audit and the manual after a restore leaves each transfer in both banks, once."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftcoord import COMMIT, Client, TxId
+from raftcoord._internal.env import wall_ms
+from raftcoord.participants.serve import serve_in_thread
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord_cli.main import main
+from tests.admin.doctor.wallets import Wallet, dump, new_database, pay_sql, read_rows, run_transaction
+from tests.support.until import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow("it runs a real node and two participants")]
+
+
+class Site:
+    """A node, the participants' databases, and the application's record of each order's txid."""
+
+    def __init__(self, directory: Path, urls: dict[str, str]) -> None:
+        self.config = write_local_config(directory, nodes=1)
+        self.cluster = LocalCluster(self.config, throwaway=True)
+        self.urls = urls
+        self.orders: dict[str, str] = {}
+        self._stops: list[Callable[[], None]] = []
+
+    def client(self) -> Client:
+        return Client.from_config(self.config)
+
+    def start_banks(self) -> None:
+        for name, url in self.urls.items():
+            self._stops.append(serve_in_thread(Wallet("wallet", url), name, self.config))
+        with self.client() as client:
+            until(lambda: {row.name for row in client.participants() if row.sessions} == set(self.urls))
+
+    def stop_banks(self) -> None:
+        while self._stops:
+            self._stops.pop()()
+
+    def open_bank(self, name: str) -> closing[Wallet]:
+        return closing(Wallet("wallet", self.urls[name]))
+
+    def pay(self, ref: str, age_hours: int = 0) -> None:
+        created_ms = wall_ms() - age_hours * 3_600_000
+        with self.client() as client:
+            outcome = client.submit(dict.fromkeys(self.urls, ref), key=ref, created_ms=created_ms, timeout=60)
+            assert outcome
+            until(lambda: not client.transactions("open"))
+        self.orders[str(outcome.txid)] = ref
+
+    def prepare(self, ref: str) -> TxId:
+        """Prepare a transfer while the banks are stopped."""
+        txid = TxId.new(wall_ms() - 3_600_000)
+        for name in self.urls:
+            with self.open_bank(name) as bank:
+                bank.prepare(txid, ref)
+        self.orders[str(txid)] = ref
+        return txid
+
+    @property
+    def options(self) -> list[str]:
+        return [f"--participant={name}={url}" for name, url in self.urls.items()]
+
+    def run(self, *arguments: str, code: int = 0) -> Result:
+        done = CliRunner().invoke(main, [*arguments, "-c", str(self.config.path)])
+        assert done.exit_code == code, done.output
+        return done
+
+    def audit(self, code: int = 0) -> list[dict[str, Any]]:
+        done = self.run("doctor", "--audit", *self.options, "-o", "json", code=code)
+        return [json.loads(line) for line in done.stdout.splitlines()[:-1]]
+
+    def check_money(self, *refs: str) -> None:
+        until(lambda: all(state == "paid" for url in self.urls.values() for _, state in read_rows(url)))
+        for url in self.urls.values():
+            assert read_rows(url) == [(ref, "paid") for ref in sorted(refs)]
+        assert self.audit() == []
+
+
+@pytest.fixture
+def site(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Site]:
+    urls = {"bank-a": f"sqlite:///{tmp_path}/a.db", "bank-b": new_database("postgresql", request, tmp_path)}
+    made = Site(tmp_path, urls)
+    try:
+        made.cluster.start_all()
+        made.start_banks()
+        made.pay("kept")
+        yield made
+    finally:
+        made.stop_banks()
+        made.cluster.stop_all()
+
+
+def test_advice_after_database_restore_pays_each_transfer_once(site: Site) -> None:
+    url = site.urls["bank-b"]
+    site.stop_banks()
+    prepared = site.prepare("prepared")
+    backup = dump(url)
+    with site.client() as client:
+        client.decide(prepared, COMMIT, list(site.urls))
+    site.start_banks()
+    site.pay("lost")
+    site.pay("lost-late", age_hours=5)
+    site.stop_banks()
+    run_transaction(url, *backup)
+
+    assert "not read: bank-a, bank-b" in site.run("doctor", "--audit").stdout
+    fixes = {site.orders[each["txid"]]: each["fix"] for each in site.audit(6)}
+    assert "start its participant" in fixes.pop("prepared")
+    for ref, fix in fixes.items():
+        run_transaction(url, fix.partition("first run: ")[2], pay_sql(ref))
+    site.start_banks()
+    site.pay("later")
+    site.check_money("kept", "prepared", "lost", "lost-late", "later")
+
+
+@pytest.mark.parametrize("command", ["restore", "recover"])
+def test_advice_after_lost_decisions_splits_no_transfer(site: Site, command: str, tmp_path: Path) -> None:
+    data = site.config.node("n1").data_dir
+    site.stop_banks()
+    site.cluster.stop("n1")
+    site.run("backup", str(tmp_path / "ledger"))
+    shutil.copytree(data, tmp_path / "snapshot")
+    site.cluster.start("n1")
+    half, told, cancelled, _ = map(site.prepare, ("half", "told", "cancelled", "undecided"))
+    with site.client() as client, site.open_bank("bank-a") as bank:
+        client.decide(half, COMMIT, list(site.urls))
+        client.decide(told, COMMIT, list(site.urls))
+        client.resolve(cancelled)
+        bank.commit(half)
+        bank.abort(cancelled)
+    site.cluster.kill("n1")
+    shutil.rmtree(data)
+    if command == "restore":
+        site.run("restore", str(tmp_path / "ledger"), "-y", "--ahead", "0")
+    else:
+        shutil.copytree(tmp_path / "snapshot", data)
+        site.run("recover", "-y", "--ahead", "0")
+    site.cluster.start("n1")
+
+    record = ("txn", "record", "--why", "a guess", *site.options)
+    assert "is committed in bank-a" in site.run(*record, str(half), "aborted", code=2).output
+    assert "is aborted in bank-a" in site.run(*record, str(cancelled), "committed", "--branch=bank-b", code=2).output
+    assert "Add --branch bank-b" in site.run(*record, str(half), "committed", code=2).output
+    wrong_database = f"--participant=bank-a={site.urls['bank-b']}"
+    assert "Nothing was recorded" in site.run(*record, wrong_database, str(half), "aborted", code=5).output
+    assert "were not read (bank-a)" in site.run("doctor", "--audit", site.options[1], code=2).output
+
+    found = site.audit(2)
+    assert len(found) == 6
+    for txid, fix in {each["txid"]: each["fix"] for each in found}.items():
+        commands = re.findall(r"raftcoord (txn record [^`]+)", fix)
+        chosen = commands[0] if txid == str(told) else commands[-1]  # the application's log has only this commit
+        site.run(*shlex.split(chosen), *site.options, code=0 if "committed" in chosen else 3)
+    site.start_banks()
+    site.check_money("kept", "half", "told")
+
+
+def test_commits_under_former_name_are_not_reported(site: Site) -> None:
+    site.stop_banks()
+    site.urls["bank-c"] = site.urls.pop("bank-b")
+    site.start_banks()
+    site.pay("renamed")
+    site.check_money("kept", "renamed")
+    site.run("participant", "forget", "bank-b", "-y")
+    assert "not read: bank-b" in site.run("doctor", "--audit", *site.options).stdout
+
+
+def test_participant_configured_as_resource_is_read_as_participant(site: Site) -> None:
+    with site.config.path.open("a") as file:
+        file.write(f"resources:\n  - name: bank-b\n    url: {site.urls['bank-b']}\n")
+    assert "1 branch agrees" in site.run("doctor", "--audit").stdout
+    site.run("resource", "init", "bank-b")
+    site.pay("intact")
+    assert "2 branches agree" in site.run("doctor", "--audit").stdout
