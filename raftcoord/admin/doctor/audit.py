@@ -62,8 +62,8 @@ _PARTICIPANT_REPAIR_ADVICE: Final = (
 )
 _FORGOTTEN_ADVICE: Final = (
     "the participant may cancel this branch when it starts. If another branch or the application's log shows a commit, "
-    "keep the participant stopped until you have finished the branch by hand "
-    "(docs/operations/troubleshoot.md#finish-a-branch-by-hand)"
+    "finish the branch first. In one database transaction, change its state in raftcoord_branches from 'prepared' to "
+    "'committed', and make the changes of confirm() only if that updated a row"
 )
 
 

@@ -20,7 +20,7 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.participants.clusters import ClusterPart
 from raftcoord.participants.records import Records
 from raftcoord_cli.main import main
-from tests.admin.doctor.wallets import Wallet, WalletStep, dump, new_database, run_transaction
+from tests.admin.doctor.wallets import Wallet, WalletStep, dump, new_database, pay_sql, read_rows, run_transaction
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER
 from tests.databases.nodes import Nodes, running
 
@@ -94,6 +94,12 @@ def test_prepared_branch_waits_for_operator_only_if_its_decision_is_deleted(tmp_
         bank.prepare(TxId.new(wall_ms() - 3 * HOUR_MS), "running")
         nodes.append(AdvanceHorizon(old.ms + 1))
         assert [(each.txid, each.lost) for each in run_audit(nodes, url)[1]] == [(old, True)]
+
+        finish = f"UPDATE raftcoord_branches SET state = 'committed' WHERE txid = '{old}' AND state = 'prepared'"
+        run_transaction(url, finish, "DELETE FROM money WHERE ref = 'old'", pay_sql("old"))
+        assert old not in bank.prepared()
+        assert read_rows(url) == [("old", "paid"), ("running", "held")]
+        assert run_audit(nodes, url)[1] == []
 
 
 def test_reader_finds_rows_by_identity_and_cluster(tmp_path: Path) -> None:
