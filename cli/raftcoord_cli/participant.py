@@ -29,6 +29,7 @@ from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from raftcoord.api.answers import ParticipantRow
+    from raftcoord.client.synchronous import Client
     from raftcoord.config import Address, Config
     from raftcoord.participants.http.checks import ObligationResult
 
@@ -230,11 +231,43 @@ def replace(name: str, who: str, identity: str | None, yes: bool, why: str, conf
 @with_why
 @with_cluster
 def forget(name: str, who: str, yes: bool, why: str, config: Config, output: Output) -> None:
-    """Forget participant NAME, which no longer exists. Its name can then be reused."""
-    confirm(f"forget the registered state of participant {name}?", yes)
+    """Forget participant NAME, which no longer exists. Its name can then be reused.
+
+    The command first warns if the participant has not finished all its committed transactions.
+    """
     with connect(config, "participant") as client:
+        _warn_of_open_commits(client, name)
+        confirm(f"forget the registered state of participant {name}?", yes)
         done = client.forget_participant(name, who, why=why)
     output.print_result(done, f"participant {name} (state {done['before'][:8]}) was unregistered")
+
+
+def _warn_of_open_commits(client: Client, name: str) -> None:
+    from raftcoord.errors import RaftcoordError
+
+    try:
+        count = _count_open_commits(client, name)
+    except RaftcoordError as error:
+        click.echo(f"warning: the open commits of participant {name} could not be checked: {error}", err=True)
+        return
+    if count:
+        click.echo(
+            f"warning: participant {name} has {format_count(count, 'open commit')}. If its data still exists, serve it "
+            f"as {name} until `raftcoord txn ls --state open` no longer lists it. Once the name is forgotten, a "
+            "participant that serves this data under another name cancels the committed branches",
+            err=True,
+        )
+
+
+def _count_open_commits(client: Client, name: str) -> int:
+    from raftcoord.types import State
+
+    count = 0
+    before = None
+    while rows := client.admin.transactions("open", limit=1000, before=before):
+        count += sum(row["state"] is State.COMMITTED and name in row["outstanding"] for row in rows)
+        before = rows[-1]["txid"]
+    return count
 
 
 def _table(rows: list[ParticipantRow]) -> PrintedTable | str:

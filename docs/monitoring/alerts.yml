@@ -31,7 +31,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A decided transaction has waited for a branch for {{ $value | humanizeDuration }}"
-          description: "The limit is 60 seconds. Run `raftcoord txn ls --state open`, then `raftcoord txn why TXID`: it names the missing branch. Usually a participant or the resolver is down: start it."
+          description: "The limit is 60 seconds. Run `raftcoord txn ls --state open`, then `raftcoord txn why TXID`: it names the missing branch. Usually a participant or the resolver is down: start it. If a participant keeps failing, follow the advice of that command before you change its data."
       - alert: RaftcoordDamage
         expr: max by (job) (raftcoord_damages) > 0
         labels: {severity: critical}

@@ -146,6 +146,7 @@ class NodeStatus(TypedDict, total=False):
         resources: The databases in the node's cluster.yaml.
         reports: The latest reports from resolvers and participants; see problems.py.
         absent: Known participants that are not connected to this node. A long list may be truncated.
+        absent_with_commits: The absent participants that may still have to apply a commit.
         awaits_founding: Whether the node has no data, and creates a ledger only after `raftcoord found`.
     """
 
@@ -169,6 +170,7 @@ class NodeStatus(TypedDict, total=False):
     lost_until_ms: int
     participants: list[str]
     absent: list[str]
+    absent_with_commits: list[str]
     resources: list[str]
     reports: list[dict[str, Any]]
     running: int

@@ -18,6 +18,7 @@ from raftcoord.api.answers import DamageRow, Row
 from raftcoord.api.problems import START_RESOLVER_ADVICE, Problem, ProblemKind
 from raftcoord.api.times import format_duration, format_timestamp
 from raftcoord.api.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, collect_votes
+from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.errors import AbortCause, RaftcoordError
 from raftcoord.types import Answer, State, TxId
 
@@ -211,7 +212,10 @@ class _ExplanationBuilder:
         sent = self._find_latest_step(StepKind.SENT, name)
         if postponed is not None:
             count = f"{postponed.times} times, the last time" if postponed.times > 1 else "once,"
-            return f"it could not carry it out {count} because: {postponed.detail}. It gets the outcome again."
+            return (
+                f"it could not carry it out {count} because: {postponed.detail}. It gets the outcome again. "
+                f"{FAILING_OUTCOME_ADVICE}."
+            )
         if sent is not None:
             return f"it got the outcome at {format_timestamp(sent.last_ms)} and has not answered. Check its log."
         if not any(_has_leader(trace) for trace in self._traces):
@@ -241,7 +245,7 @@ class _ExplanationBuilder:
                 count = f"{step.times} times until" if step.times > 1 else "at"
                 yield (
                     f"{name} could not carry it out {count} {format_timestamp(step.last_ms)}: "
-                    f"{step.detail}. It tries again."
+                    f"{step.detail}. It tries again. {FAILING_OUTCOME_ADVICE}."
                 )
 
     def _describe_closed_branches(self, row: Row) -> Iterator[str]:

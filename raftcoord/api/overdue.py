@@ -12,6 +12,7 @@ from typing import Annotated, Final, NamedTuple
 
 from raftcoord.api import fields
 from raftcoord.api.times import format_duration
+from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 
 COUNT_MAX: Final = 1_000
 """The maximum branch count that a node reports for an unresponsive participant.
@@ -93,7 +94,7 @@ _NO_WORKER_ADVICE: Final = (
 _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
     (WorkKind.BRANCHES, True): (
         "The participant keeps trying.",
-        "Correct the cause. For details:",
+        f"Correct the cause. {FAILING_OUTCOME_ADVICE}. For details:",
         "raftcoord txn why {txid}",
     ),
     (WorkKind.BRANCHES, False): (

@@ -269,20 +269,31 @@ def make_work_problem(branch: str, work: OverdueWork) -> Problem:
     return Problem(WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work), work)
 
 
-def _find_disconnected_participants(statuses: Mapping[str, Any], answering: Iterable[NodeStatus]) -> Iterator[Problem]:
+def _find_disconnected_participants(statuses: Mapping[str, Any], answering: Sequence[NodeStatus]) -> Iterator[Problem]:
     """Yield a problem for each participant that is not connected to any node."""
     connected = {name for status in statuses.values() if isinstance(status, dict) for name in status["participants"]}
     absent = set.intersection(*(set(status["absent"]) for status in answering))
     for name in sorted(absent - connected):
+        if any(_may_have_open_commits(name, status) for status in answering):
+            next_step = "Keep its name and its data until it has finished its open commits:"
+            command = "raftcoord txn ls --state open"
+        else:
+            next_step = "If it no longer exists:"
+            command = f"raftcoord participant forget {name} --as YOUR-NAME"
         yield Problem(
             ProblemKind.NOT_CONNECTED,
             [name],
             f"{name} is not connected.",
             "New transactions that call it are aborted.",
-            "Start it. If it is running, `raftcoord participant ls` shows whether its state was refused. If it no "
-            "longer exists:",
-            f"raftcoord participant forget {name} --as YOUR-NAME",
+            f"Start it. If it is running, `raftcoord participant ls` shows whether its state was refused. {next_step}",
+            command,
         )
+
+
+def _may_have_open_commits(name: str, status: NodeStatus) -> bool:
+    if "absent_with_commits" not in status:  # a node of an earlier release
+        return bool(status.get("open"))
+    return name in status["absent_with_commits"]
 
 
 def _format_names(names: Iterable[str]) -> str:

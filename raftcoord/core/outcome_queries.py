@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, infer_cause, presumed_abort_reason
 from raftcoord.core.ledger import Ledger
+from raftcoord.core.participant import FAILING_OUTCOME_SECTION
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
 from raftcoord.core.tables.lost_range import RecordLostOutcome
@@ -55,6 +56,8 @@ FORGOTTEN_AFTER_PROPOSAL_REASON: Final = (
     "it was proposed and may have been recorded, but it is now older than what the cluster remembers"
 )
 FORGOTTEN_REASON: Final = "older than the horizon: it was finished and forgotten, or was never committed"
+FORGOTTEN_CODE: Final = "forgotten"
+"""The code of an ABORTED response to a branch whose transaction is older than the horizon."""
 NOT_NAMED_REASON: Final = "the transaction was committed without this branch"
 DAMAGED_REASON: Final = (
     "it was forgotten, and damage was recorded for this branch, so its outcome can no longer be inferred; compare it "
@@ -176,7 +179,7 @@ def status_for_branch(known: TxnStatus, txid: TxId, branch: str, applied: Applie
             return known
         if applied.ledger.damage(txid, branch) is not None:
             return TxnStatus(State.FORGOTTEN, DAMAGED_REASON, "", known.term, known.index)
-        return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index, AbortCause.OTHER)
+        return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index, AbortCause.OTHER, FORGOTTEN_CODE)
     if known.state is State.COMMITTED:
         decision = applied.ledger.decision(txid)
         if decision is None or not (branch in decision.branches or is_recorded_by_operator(decision, applied)):
@@ -191,7 +194,28 @@ def is_recorded_by_operator(decision: Decision, applied: AppliedState) -> bool:
 
 def status_for_caller(branch: str | None, known: TxnStatus, txid: TxId, applied: AppliedState) -> TxnStatus:
     """Return the status from the perspective of ``branch``, or unchanged if ``branch`` is None."""
-    return known if branch is None else status_for_branch(known, txid, branch, applied)
+    if branch is None:
+        return known
+    outcome = status_for_branch(known, txid, branch, applied)
+    is_left_out = known.state is State.COMMITTED and outcome.state is State.ABORTED
+    if is_left_out and (owner := _find_unfinished_alias(txid, branch, applied)):
+        # COMMITTED would be wrong for a copy of the state, which has the same identity but its own branches.
+        # Participants of every release keep a FORGOTTEN branch prepared, and log the reason.
+        reason = f"it committed for participant {owner}, which has the same state; serve it as {owner} to finish it"
+        return TxnStatus(State.FORGOTTEN, reason, "", known.term, known.index)
+    return outcome
+
+
+def _find_unfinished_alias(txid: TxId, branch: str, applied: AppliedState) -> str:
+    """Return an unfinished branch of ``txid`` that has the same identity as ``branch``, as after a rename, or ""."""
+    bindings = applied.ledger.participants
+    decision = applied.ledger.decision(txid)
+    if decision is None or branch not in bindings:
+        return ""
+    for name in (*decision.outstanding, *(closing.branch for closing in decision.closed)):
+        if name in bindings and bindings[name].identity == bindings[branch].identity:
+            return name
+    return ""
 
 
 READ_BARRIER_FAILED_MESSAGE: Final = (
@@ -268,7 +292,7 @@ def record_lost_outcome(
         if txid.ms < applied.ledger.horizon_ms:
             raise LocalProtocolError(
                 f"transaction {txid} is older than the retention, so its outcome can no longer be recorded; finish its "
-                "branches by hand"
+                f"branches by hand. For a participant's branch, see {FAILING_OUTCOME_SECTION}"
             )
         try:
             result: DecideResult = yield Propose(RecordLostOutcome(txid, verdict, branches, who, why, now_ms))

@@ -52,6 +52,10 @@ STOPPING: Final = "stopping"
 A node's hello has the same key if the node then sends its requests to other instances.
 """
 
+FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
+FAILING_OUTCOME_ADVICE: Final = f"A retry would repeat a manual change of its data; see {FAILING_OUTCOME_SECTION}"
+"""The advice for a failing commit or abort, whose next retry could repeat a manual repair."""
+
 
 class ParticipantFailed(RaftcoordError):
     """A participant raised an unexpected error. The branch may or may not be prepared."""

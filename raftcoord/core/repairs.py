@@ -30,6 +30,7 @@ from raftcoord.core.outcome_queries import (
     is_recorded_by_operator,
     read_barrier,
 )
+from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.damages import Damage, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete
@@ -215,7 +216,7 @@ def _select_branches_to_close(
             if name in decision.outstanding and is_connected(name):
                 raise LocalProtocolError(
                     f"participant {name!r} is connected, so its branches are not lost: it gets the outcome. If it "
-                    "cannot carry it out, that is damage: raftcoord txn ls --heuristic"
+                    f"keeps failing, `raftcoord txn why {txid}` shows the cause. {FAILING_OUTCOME_ADVICE}"
                 )
         outstanding = tuple(name for name in names if name in decision.outstanding)
         if outstanding:

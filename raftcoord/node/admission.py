@@ -33,10 +33,13 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.replication import ReplicatedLedger, try_propose
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.timers import TimerQueue
+from raftcoord.types import Verdict
 
 log: Final = logging.getLogger("raftcoord.node")
 
 ABSENT_LISTED_MAX: Final = 20
+_OPEN_SCANNED_MAX: Final = 5_000
+"""The maximum number of open decisions that a status request scans, so that it does not delay transactions."""
 
 
 class Admission:
@@ -150,6 +153,15 @@ class Admission:
         """Return up to ABSENT_LISTED_MAX registered participants that are not connected to this node."""
         bindings, connected = self._replica.ledger.participants, self._sessions.is_connected
         return list(islice((name for name in bindings if not connected(name)), ABSENT_LISTED_MAX))
+
+    def select_with_open_commits(self, names: list[str]) -> list[str]:
+        """Return the participants in ``names`` that have an open commit, or all if there are too many to check."""
+        ledger = self._replica.ledger
+        if not names or ledger.open_count > _OPEN_SCANNED_MAX:
+            return names
+        commits = (decision for decision in ledger.open_decisions() if decision.verdict is Verdict.COMMIT)
+        outstanding = {name for decision in commits for name in decision.outstanding}
+        return [name for name in names if name in outstanding]
 
     # -- operator commands ----------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Deliver outcomes to branches.
 
 Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered backoff, and immediately
-when the participant connects.
+when the participant connects. Retries may fail indefinitely, so they use at most half of the requests in flight.
 
 If a branch answers that it cannot carry out the outcome, that is damage. It is recorded in the ledger and logged once
 as critical, and never counts as an acknowledgement. The node continues to send the outcome, slowly and without delaying
@@ -23,6 +23,7 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
+from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.repairs import damage_limit_message
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Result
@@ -159,6 +160,8 @@ class _DeliveryQueue:
         self._bounds: Final = delivery.bounds
         self._name = name
         self._ready: deque[_PendingDelivery] = deque()
+        self._retries: deque[_PendingDelivery] = deque()
+        self._retries_in_flight: set[_PendingDelivery] = set()
         self.in_flight = 0
         self.pending: dict[TxId, _PendingDelivery] = {}
         self.damaged = 0  # number of pending outcomes that are damaged
@@ -184,11 +187,11 @@ class _DeliveryQueue:
     # -- sending --------------------------------------------------------------------------------------------------
 
     def _send_ready(self) -> None:
-        while self._ready and self.in_flight < self._bounds.deliveries_in_flight_max:
+        while (queue := self._select_queue()) and self.in_flight < self._bounds.deliveries_in_flight_max:
             session = self._delivery.sessions.pick(self._name)
             if session is None:
                 return
-            outcome = self._ready.popleft()
+            outcome = queue.popleft()
             if self.pending.get(outcome.txid) is not outcome:
                 continue
             if outcome.failures and self._is_acknowledged(outcome):
@@ -196,8 +199,16 @@ class _DeliveryQueue:
             else:
                 self._send(outcome, session)
 
+    def _select_queue(self) -> deque[_PendingDelivery]:
+        """Return the retries if one is due and they are below their share, and otherwise the new outcomes."""
+        if self._retries and 2 * len(self._retries_in_flight) < self._bounds.deliveries_in_flight_max:
+            return self._retries
+        return self._ready
+
     def _send(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
         self.in_flight += 1
+        if outcome.failures:
+            self._retries_in_flight.add(outcome)
         outcome.session = session
         outcome.attempt += 1
         outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
@@ -218,7 +229,7 @@ class _DeliveryQueue:
 
     def _make_ready(self, outcome: _PendingDelivery) -> None:
         outcome.timer = None
-        self._ready.append(outcome)
+        self._retries.append(outcome)
 
     def _retry(self, outcome: _PendingDelivery) -> None:
         self._make_ready(outcome)
@@ -256,11 +267,12 @@ class _DeliveryQueue:
             backoff_ms = backoff(outcome.failures - 1, bounds.delivery_retry_ms_min, bounds.delivery_retry_ms_max)
             if error.code == "internal" and outcome.failures == 1:
                 self._delivery.log.warning(
-                    "participant %s failed to %s %s: %s; the node tries again",
+                    "participant %s failed to %s %s: %s; the node tries again. %s",
                     self._name,
                     _VERB_BY_VERDICT[outcome.verdict],
                     outcome.txid,
                     error.message,
+                    FAILING_OUTCOME_ADVICE,
                 )
         jittered = backoff_ms * (0.5 + self._delivery.env.rng.random() / 2)
         outcome.timer = self._timers.call_after(jittered, partial(self._retry, outcome))
@@ -317,6 +329,7 @@ class _DeliveryQueue:
         outcome.session = None
         outcome.timer = None
         self.in_flight -= 1
+        self._retries_in_flight.discard(outcome)
 
     def _complete_delivery(self, outcome: _PendingDelivery) -> None:
         self._remove_pending(outcome)

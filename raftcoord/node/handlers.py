@@ -474,6 +474,7 @@ class RequestHandlers:
             "newest_version": NEWEST,
             "participants": self._sessions.names(),
             "absent": absent,
+            "absent_with_commits": self._admission.select_with_open_commits(absent),
             "resources": sorted(self._sessions.resources),
             "reports": [
                 *self.reports.list_for_status(),

@@ -90,6 +90,7 @@ class InDoubtBranches:
         self._doubts: dict[TxId, _InDoubtBranch] = {}
         self._heap: list[tuple[float, TxId]] = []  # an entry is stale if its time differs from the branch's query_at
         self._due: deque[TxId] = deque()  # due, but too many queries are in flight
+        self._due_after_failure: deque[TxId] = deque()  # these come last, because they may never finish
         self._open = 0
 
     def __contains__(self, txid: TxId) -> bool:
@@ -174,10 +175,12 @@ class InDoubtBranches:
                 continue
             if branch.open:  # the previous query timed out, so replace it
                 queries.append(self._start_query(txid, branch, now))
+            elif branch.last_error:
+                self._due_after_failure.append(txid)
             else:
                 self._due.append(txid)
-        while self._due and self._open < CONCURRENT_QUERIES_MAX:
-            txid = self._due.popleft()
+        while (due := self._due or self._due_after_failure) and self._open < CONCURRENT_QUERIES_MAX:
+            txid = due.popleft()
             branch = self._doubts.get(txid)
             if branch is not None and not branch.open:
                 self._open += 1
@@ -214,7 +217,7 @@ class InDoubtBranches:
 
         A time in the past means now.
         """
-        if self._due and self._open < CONCURRENT_QUERIES_MAX:
+        if (self._due or self._due_after_failure) and self._open < CONCURRENT_QUERIES_MAX:
             return 0.0
         while self._heap:
             query_at, txid = self._heap[0]
@@ -227,6 +230,6 @@ class InDoubtBranches:
     def _schedule_query(self, query_at: float, txid: TxId) -> None:
         heapq.heappush(self._heap, (query_at, txid))
         if len(self._heap) > 2 * len(self._doubts) + _HEAP_SLACK:
-            due = set(self._due)
+            due = {*self._due, *self._due_after_failure}
             self._heap = [(branch.query_at, txid) for txid, branch in self._doubts.items() if txid not in due]
             heapq.heapify(self._heap)

@@ -45,10 +45,13 @@ import abc
 import inspect
 import logging
 from collections.abc import Callable, Collection, Sequence
+from functools import cached_property
 from typing import Final, NamedTuple
 
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord._internal.user_code import call_in_new_loop
-from raftcoord.core.participant import ParticipantFailed
+from raftcoord.core.participant import FAILING_OUTCOME_ADVICE, ParticipantFailed
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.outages import StoreUnavailable, describe, is_outage
@@ -70,6 +73,9 @@ __all__ = [
 ]
 
 _log = logging.getLogger("raftcoord.participants")
+
+_TRACEBACK_INTERVAL_S: Final = 60.0
+"""Seconds between tracebacks of failed commits or aborts with one exception type, after the first few."""
 
 
 class NotPrepared(LocalProtocolError):
@@ -207,6 +213,11 @@ class Participant(abc.ABC):
     def close(self) -> None:  # noqa: B027 - optional on purpose
         """Release connections and files. Prepared transactions stay prepared."""
 
+    @cached_property
+    def _failed_outcome_log(self) -> RateLimitedLogger:
+        """The log for failed commits and aborts, which are retried without a limit."""
+        return RateLimitedLogger(_log, lambda: monotonic() / _TRACEBACK_INTERVAL_S)
+
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         """Register ``on_reply``, and return whether the participant runs requests in its own threads.
 
@@ -245,7 +256,12 @@ def failure_of(participant: Participant, request: Request, error: Exception) -> 
     """Return the reply for a request that raised ``error``. An unexpected error is logged."""
     if isinstance(error, RaftcoordError):
         return error
-    _log.error("%s of transaction %s failed", type(request).__name__, request.txid, exc_info=error)
+    if isinstance(request, Prepare):
+        _log.error("Prepare of transaction %s failed", request.txid, exc_info=error)
+    else:
+        # Each format string has its own limit, so a frequent exception does not hide one of another type.
+        line = f"{type(request).__name__} of transaction %s failed with {type(error).__name__}. %s"
+        participant._failed_outcome_log.error(line, str(request.txid), FAILING_OUTCOME_ADVICE, exc_info=error)
     return ParticipantFailed(
         f"{type(participant).__name__} failed with {type(error).__name__}: {error}; see the participant's log"
     )

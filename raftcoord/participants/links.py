@@ -52,9 +52,10 @@ class IncomingRequest:
         is_call: Whether this is a prepare from ``tx.call``.
         sends_cause: Whether the node supports the cause and code fields of a no vote.
         can_return: Whether the node sends a returned request to another instance.
+        is_forgotten: Whether this is an abort of a transaction that is older than the cluster's retention.
     """
 
-    __slots__ = ("can_return", "conn", "is_call", "number", "request", "sends_cause")
+    __slots__ = ("can_return", "conn", "is_call", "is_forgotten", "number", "request", "sends_cause")
 
     def __init__(
         self,
@@ -64,9 +65,12 @@ class IncomingRequest:
         is_call: bool = False,
         sends_cause: bool = False,
         can_return: bool = False,
+        *,
+        is_forgotten: bool = False,
     ) -> None:
         self.can_return = can_return
         self.is_call = is_call
+        self.is_forgotten = is_forgotten
         self.sends_cause = sends_cause
         self.request = request
         self.conn = conn

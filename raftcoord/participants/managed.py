@@ -257,6 +257,8 @@ class ManagedParticipant(SeveralClusters):
             (retried if request in part.source.failed or request in part.blocked else new).append(request)
         part.is_retrying = bool(retried) and not (new and part.is_retrying)
         replies = self._serve_each(retried) if part.is_retrying else self._serve_as_group(new)
+        if part.is_retrying:
+            replies += _answer_duplicates(replies, retried)
         answered = {id(request) for request, _ in replies}
         part.backlog = deque(
             each for each in part.backlog if id(each) not in answered and not part.blocked.is_backing_off(each)
@@ -446,6 +448,20 @@ class ManagedParticipant(SeveralClusters):
                 f"{sanitize(repr(result))}. To vote no, raise VoteNo"
             )
         return result
+
+
+def _answer_duplicates(replies: Replies, waiting: Sequence[Request]) -> Replies:
+    """Return the same reply for each waiting duplicate of a commit or abort in ``replies``.
+
+    An unanswered outcome is sent again. If each duplicate called a slow, failing function, they would fill the queue.
+    """
+    answered = {id(request) for request, _ in replies}
+    outcomes = {(type(request), request.txid): reply for request, reply in replies if not isinstance(request, Prepare)}
+    return [
+        (request, outcomes[key])
+        for request in waiting
+        if id(request) not in answered and (key := (type(request), request.txid)) in outcomes
+    ]
 
 
 def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | None:

@@ -41,6 +41,8 @@ from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.problems import ReportRequest
 from raftcoord.api.roster import NodeAddress, RosterCache
 from raftcoord.config import Address
+from raftcoord.core.outcome_queries import FORGOTTEN_CODE
+from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.errors import ConfigError, LocalProtocolError, Overloaded, StorageError
 from raftcoord.participants.clusters import ClusterPart, SeveralClusters
 from raftcoord.participants.in_doubt import OPERATOR_POLL_S, PROGRAM, InDoubtBranches
@@ -497,11 +499,22 @@ class Worker:
             else:
                 self._record_reply(request, reply, answered.conn, answered.is_call)
                 served.append((answered, reply))
+                if answered.is_forgotten and reply is None:
+                    self._warn_of_forgotten_branch(request.txid)
         try:
             self._report_store_health()  # first, so that the node moves the failed prepares to another instance
         finally:
             for answered, reply in served:
                 answered.reply_from_participant(reply)
+
+    def _warn_of_forgotten_branch(self, txid: TxId) -> None:
+        # This is not rate-limited, because the log is the only list of these transactions.
+        _log.warning(
+            "participant %s cancelled transaction %s, which is older than the cluster's retention. If its store was "
+            "restored from a backup, the transaction may have committed; compare it with its other branches",
+            self._label,
+            txid,
+        )
 
     def _request_run(self) -> None:
         self._due = True
@@ -546,7 +559,11 @@ class Worker:
                 tally.record_failure("outcome postponed")
                 if not self._state_trouble():
                     self._log_postponed.warning(
-                        "participant %s could not finish transaction %s yet: %s", self._label, str(txid), error
+                        "participant %s could not finish transaction %s yet: %s. %s",
+                        self._label,
+                        str(txid),
+                        error,
+                        FAILING_OUTCOME_ADVICE,
                     )
                 if conn is None:  # otherwise the node gets the error as the reply
                     self._report_postponed(txid, sanitize_error(error))
@@ -708,7 +725,9 @@ class Worker:
         if state in (State.COMMITTED, State.ABORTED) and len(self._queue) < self._queue_max:
             request = Commit(txid) if state is State.COMMITTED else Abort(txid)
             _log.info("participant %s: a node reports that transaction %s is %s", self._label, txid, state)
-            self._queue.append(IncomingRequest(request))
+            # A real abort can have the same code, but only from the no vote of a branch, which it then names.
+            is_forgotten = status is not None and status.code == FORGOTTEN_CODE and not status.branch
+            self._queue.append(IncomingRequest(request, is_forgotten=is_forgotten))
             self._wake.set()
         else:
             self._doubts.retry(txid, asyncio.get_running_loop().time(), OPERATOR_POLL_S if needs_operator else 0.0)

@@ -92,6 +92,24 @@ async def test_delivery_fails_over_from_hung_instance() -> None:
         hangs.speak(True)  # too late to matter, and no bug
 
 
+async def test_slow_retries_leave_room_for_new_outcomes() -> None:
+    async with serving_one(bounds=replace(SHORT, deliveries_in_flight_max=4)) as served:
+        bank = await Bank("a", commit=BROKEN).join(served)
+        client = await Caller.of(served)
+        for _ in range(6):
+            await client.submit(failing := new_txid(), "a")
+            await bank.hears("commit", failing)
+        healthy = new_txid()
+        bank.script["commit"] = lambda txid: True if txid == healthy else SILENCE
+        await asyncio.sleep(0.1)  # on the virtual clock, every backoff ends
+        await client.submit(healthy, "a")
+        await async_until(lambda: outstanding(served, healthy) == ())
+        assert len(bank.silent) == 2
+        bank.script["commit"] = True
+        bank.speak(True)
+        await async_until(lambda: served.consensus.ledger.open_count == 0)
+
+
 async def test_in_flight_deliveries_are_limited() -> None:
     async with serving_one(bounds=replace(SHORT, deliveries_in_flight_max=2)) as served:
         bank = await Bank("a", commit=SILENCE).join(served)

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,8 +16,10 @@ from raftcoord import limits
 from raftcoord._internal import loops
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord._internal.env import Env
+from raftcoord.api.answers import TXN_STATUS
 from raftcoord.config import Address
-from raftcoord.core.outcome_queries import RUNNING_HERE_REASON
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import RUNNING_HERE_REASON, status_for_branch
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
 from raftcoord.participants import in_doubt, worker
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
@@ -24,7 +27,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.codes import RpcError
-from raftcoord.types import Payload, State, TxId, Verdict, Vote, VoteKind
+from raftcoord.types import Payload, State, TxId, TxnStatus, Verdict, Vote, VoteKind
 from tests.participants.fake_node import CLUSTER, SILENCE, FakeNode, listening, serving
 from tests.support.until import async_until
 
@@ -582,6 +585,25 @@ def test_lost_decision_is_logged_with_advice(bank: SqliteParticipant, caplog: py
     run(test)
     assert str(t) in caplog.text
     assert "raftcoord txn record" in caplog.text
+
+
+@pytest.mark.parametrize("state", [State.FORGOTTEN, State.ABORTED])
+def test_only_forgotten_branch_is_cancelled_with_warning(
+    bank: SqliteParticipant, caplog: pytest.LogCaptureFixture, state: State
+) -> None:
+    txid = TxId.new()
+    bank.prepare(txid, ADD)
+    applied: Any = SimpleNamespace(ledger=Ledger())
+    status = status_for_branch(TxnStatus(state, "", "", 1, 1), txid, "bank-a", applied)
+
+    async def test() -> None:
+        node = FakeNode()
+        node.outcome = lambda method, txid: TXN_STATUS.write(status)
+        async with serving(bank, node):
+            await async_until(lambda: bank.finished(txid) is Verdict.ABORT)
+
+    run(test)
+    assert (f"cancelled transaction {txid}" in caplog.text) == (state is State.FORGOTTEN)
 
 
 @pytest.mark.usefixtures("impatient")
