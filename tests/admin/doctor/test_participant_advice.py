@@ -178,6 +178,7 @@ def test_commits_under_former_name_are_not_reported(site: Site) -> None:
 
 
 def test_participant_configured_as_resource_is_read_as_participant(site: Site) -> None:
+    assert site.config.path is not None
     with site.config.path.open("a") as file:
         file.write(f"resources:\n  - name: bank-b\n    url: {site.urls['bank-b']}\n")
     assert "1 branch agrees" in site.run("doctor", "--audit").stdout
