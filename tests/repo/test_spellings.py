@@ -15,6 +15,7 @@ import raftcoord.fastapi
 import raftcoord.flask
 from raftcoord import Client, transactional
 from raftcoord.client.admin import Admin
+from raftcoord.client.transport.deadlines import ATTEMPTS
 from raftcoord.integrations import django as older_django
 from raftcoord.integrations import zope
 from raftcoord.integrations.django_requests import AtomicRequests
@@ -51,13 +52,10 @@ OWN_PAGES = {
     r"\.(decide|complete)\(": r"reference/outcomes|votes.py",
     r"\.transaction\([^)]*\) as ": r"(guides|reference)/transactions|reference/testing|#Client.transaction",
     r"\bsessions(\(\))?\.begin\(": r"reference/(fastapi|sqlalchemy)",
-    r"\b(client|coordinator\(\))\.submit\(": (
-        rf"{PARTICIPANT_PAGES}|^README|submit|txid_for|guides/(frameworks|locks)|reference/testing|examples/(late.py|run)"
-    ),
     r"integrations\.django": r"older-django",
-    r"\bRemoteStep\b": r"saga|(reference|api)/participants",
+    r"\bRemoteStep\b": r"saga|(reference|api)/participants|operations/",
     r"\bSqliteParticipant\b|\bWorker\(|core\.participant": r"custom-participant|reference/participants",
-    r"\bVoteNo\b": rf"{PARTICIPANT_PAGES}|^README|api.md#Python API",
+    r"\bVoteNo\b": rf"{PARTICIPANT_PAGES}|^README|submit|operations/|api.md#Python API",
     rf"\bclient\.({ADMIN_METHODS})\(": "",
 }
 """A pattern for each other spelling, with a pattern for the places whose subject it is."""
@@ -70,7 +68,7 @@ def rows(heading: str) -> list[list[str]]:
 
 def test_table_of_defaults_matches_signatures() -> None:
     documented = {
-        name: [timeout.partition(",")[0], attempts, key]
+        name: [timeout.partition(",")[0], attempts, key.partition(",")[0]]
         for names, timeout, attempts, key, _ in rows("Defaults")
         for name in names.split(", ")
     }
@@ -80,7 +78,10 @@ def test_table_of_defaults_matches_signatures() -> None:
         if name == "`with atomic()`":  # only the decorator accepts these
             del defaults["attempts"], defaults["key"]
         timeout = f"{defaults['timeout']:g}" if "timeout" in defaults else "the session's"
-        actual[name] = [timeout, str(defaults.get("attempts", "\N{EN DASH}")), "yes" if "key" in defaults else "no"]
+        attempts = defaults.get("attempts", "\N{EN DASH}")
+        if attempts is None:
+            attempts = f"1, or {ATTEMPTS} with a key"
+        actual[name] = [timeout, str(attempts), "yes" if "key" in defaults else "no"]
     assert documented == actual
     assert {re.sub(r"\]\(.*|[\[*]", "", name) for name, _ in rows("Run a transaction")} == set(WAYS)
 
