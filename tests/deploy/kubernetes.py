@@ -264,7 +264,7 @@ class Kubernetes(ControlPlane):
         return str(self.request("POST", path, {"spec": {}})["status"]["token"])
 
     def _start(self, pod: Any, container: Any, volumes: dict[str, Any], data: _Files) -> Sandbox:
-        is_application = "/shop:" in container["image"]
+        is_application = any(name in container["image"] for name in ("/shop:", "/bank:"))
         environment = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(self.port)}
         environment |= {} if is_application else IMAGE_ENVIRONMENT
 

@@ -25,7 +25,16 @@ from tests.support.paths import ROOT
 from tests.support.until import until
 
 PATH: Final = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-_SYSTEM: Final = ("/usr", "/bin", "/lib", "/lib64", "/etc/alternatives", "/etc/passwd", sys.base_prefix, sys.prefix)
+SYSTEM_PATHS: Final = (
+    "/usr",
+    "/bin",
+    "/lib",
+    "/lib64",
+    "/etc/alternatives",
+    "/etc/passwd",
+    sys.base_prefix,
+    sys.prefix,
+)
 
 
 def skip_without(*programs: str) -> None:
@@ -141,7 +150,7 @@ class Site:
     ) -> Sandbox:
         options = ["--unshare-pid", "--as-pid-1", "--die-with-parent", "--proc", "/proc", "--dev", "/dev"]
         options += ["--perms", "1777", "--tmpfs", "/tmp"]
-        system = [Mount(Path(each), each) for each in (*_SYSTEM, str(ROOT)) if Path(each).exists()]
+        system = [Mount(Path(each), each) for each in (*SYSTEM_PATHS, str(ROOT)) if Path(each).exists()]
         for source, target, is_read_only in (*system, Mount(self._hosts, "/etc/hosts"), *mounts):
             options += ["--dir", str(Path(target).parent)]  # by default only root could enter it
             options += ["--ro-bind" if is_read_only else "--bind", str(source), target]

@@ -13,6 +13,7 @@ import pytest
 from tests.deploy.application import Application
 from tests.deploy.files import UNITS, documented_commands, unit_settings
 from tests.deploy.sandbox import Mount, Sandbox, Site, output_of, skip_without
+from tests.support.pages import block
 from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
@@ -74,9 +75,11 @@ def test_systemd_deployment_recovers_crashed_order(site: Site, application: Appl
     application.write_secrets(site.directory, RAFTCOORD_URL="raftcoord://n1", **variables)
     config = CLUSTER.replace("ADDRESS", site.address("n1")).replace("SERVER", server)
     (site.directory / "cluster.yaml").write_text(config)
-    installs = "\n".join(line for line in documented_commands("systemd") if line.startswith("install "))
+    commands = [*block("sh host1 host2 host3").splitlines(), *documented_commands("systemd")]
+    installs = "\n".join(line for line in commands if line.startswith("install "))
     installs = re.sub(r"(?<=-o )\w+", lambda found: str(users[found[0]]), installs)
-    installs = installs.replace(" client.", " certs/client.").replace(" /", f" {site.volume('root')}/")
+    installs = re.sub(r" (?=client\.|node\.|revoked|tokens)", " certs/", installs)
+    installs = installs.replace(" /", f" {site.volume('root')}/")
     output_of(["sh", "-ec", f"raftcoord certs init; raftcoord certs issue client:shop; {installs}"], site.directory)
 
     units = ("raftcoord-node@", "raftcoord-resolver", "raftcoord-worker", "shop")

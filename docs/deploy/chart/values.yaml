@@ -15,6 +15,7 @@ founders: 3 # the number of nodes that created the ledger; later ones need `raft
 found: true # a new installation creates the ledger, once
 
 clients: [app] # each gets the Secret PREFIX-tls-client-NAME
+participants: [] # each gets the Secret PREFIX-tls-participant-NAME
 databases: [] # `resources` of cluster.yaml, for the resolver; ${VARIABLES} come from the Secret PREFIX-env
 settings: {} # other settings of cluster.yaml, such as retention_hours
 listen: 0.0.0.0 # "::" for IPv6

@@ -78,6 +78,7 @@ resources: {{ toJson . }}
 {{- define "raftcoord.certificates" -}}
 {{- $principals := list "operator:kubernetes" }}
 {{- range .Values.clients }}{{ $principals = append $principals (print "client:" .) }}{{ end }}
+{{- range .Values.participants }}{{ $principals = append $principals (print "participant:" .) }}{{ end }}
 {{- range .Values.databases }}{{ $principals = append $principals (print "resolver:" .name) }}{{ end }}
 {{- if .Values.prometheus.podMonitor }}{{ $principals = append $principals "observer:prometheus" }}{{ end }}
 {{- range $principals }}
