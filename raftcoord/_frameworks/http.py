@@ -133,7 +133,7 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
         if not is_connect_error(error):
             raise error
         error = Unavailable(f"{type(error).__name__}: {error}")
-    _log.warning("%s: %s", type(error).__name__, error)
+    _log.warning("%s: %s", type(error).__name__, "; ".join([str(error), *getattr(error, "__notes__", ())]))
     row = next(row for row in STATUSES if isinstance(error, row.error))
     if isinstance(error, (Aborted, Declined)):
         row = STATUSES[0] if error.cause.retryable else REFUSED

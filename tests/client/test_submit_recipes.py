@@ -197,6 +197,11 @@ def test_gateway_duplicates_get_one_order_after_an_aborted_attempt(shop: Shop) -
     assert shop.order("click", "B1", "bob") == (422, {"error": "seat B1 is sold"})
 
 
+def test_gateway_refuses_a_seat_that_confirm_could_not_find(shop: Shop) -> None:
+    number: Any = 12
+    assert shop.order("number", number) == (422, {"error": "the seat must be a string"})
+
+
 def test_gateway_is_not_refused_by_the_reservation_of_a_dead_gateway(shop: Shop) -> None:
     dead = str(TxId.new())
     shop.reserve(dead, "seats", "B3")

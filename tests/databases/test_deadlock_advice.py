@@ -13,6 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from raftcoord import Aborted, Client
+from raftcoord._frameworks.http import answer
 from raftcoord.integrations.sqlalchemy import Session, attach
 from tests.databases.banks import PostgreSqlBank
 from tests.support.pages import block
@@ -60,7 +61,9 @@ def test_error_names_the_possible_deadlock(
 
 
 @pytest.mark.parametrize("spelling", ["run", "with"])
-def test_error_of_a_session_names_the_possible_deadlock(client: Client, banks: Banks, spelling: str) -> None:
+def test_error_of_a_session_names_the_possible_deadlock(
+    client: Client, banks: Banks, spelling: str, caplog: pytest.LogCaptureFixture
+) -> None:
     def work(session: Session) -> None:
         for name, bank in banks.items():
             url = sa.make_url(bank.url).set(drivername="postgresql+psycopg")
@@ -79,19 +82,25 @@ def test_error_of_a_session_names_the_possible_deadlock(client: Client, banks: B
         with pytest.raises(sa.exc.OperationalError) as caught:
             transfer(session)
     assert count_advice(caught.value) == 1
+    if spelling == "run":  # a decorated view turns this error into a response
+        answer(caught.value)
+        assert ADVICE in caplog.text
 
 
 def test_opposite_transfers_of_the_guide_need_no_retry(client: Client, banks: Banks) -> None:
     program: dict[str, Any] = {}
     exec(block("python ordered transfer"), program)
 
-    def send(source: str, target: str, amount: int) -> None:
+    def send(source: str, target: str, amount: int, recipient: str = "alice") -> None:
         with ExitStack() as stack:
             connections = {name: stack.enter_context(closing(bank.connect())) for name, bank in banks.items()}
-            arguments = (connections, (source, "alice"), (target, "alice"), amount)
+            arguments = (connections, (source, "alice"), (target, recipient), amount)
             for _ in range(10):
                 client.run(lambda tx: program["transfer"](tx, *arguments), attempts=1, timeout=60)
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(send, ["billing", "orders"], ["orders", "billing"], [3, 1]))
+    for amount, recipient in (1, "nobody"), (500, "alice"), (-1, "alice"):
+        with pytest.raises(ValueError, match=r"no account|positive"):
+            send("billing", "orders", amount, recipient)
     assert [each.balance() for each in banks.values()] == [80, 120]
