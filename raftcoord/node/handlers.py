@@ -35,6 +35,7 @@ from raftcoord.api.tracing import Trace
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Query
+from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.releases import raise_version
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.decision import Decision
@@ -338,7 +339,11 @@ class RequestHandlers:
         callers.check_branch_access(caller, branch)
         if self._replica.ledger.decision(txid) is not None:
             self._limited_log.warning(
-                "participant %s cannot carry out the outcome of %s yet: %s", branch, str(txid), what
+                "participant %s cannot carry out the outcome of %s yet: %s. %s",
+                branch,
+                str(txid),
+                what,
+                FAILING_OUTCOME_ADVICE,
             )
             if self._events.transactions_wanted:
                 self._events.emit(Postponed(txid, branch, sanitize(what)))

@@ -86,7 +86,7 @@ def test_messages_about_failing_confirm_name_the_procedure(site: Transfers, capl
     until(lambda: HEADING in run(site, f"raftcoord txn why {txid}"))
     lines = [line for line in caplog.messages if "KeyError" in line]
     assert lines
-    assert all(HEADING in line for line in lines)
+    assert [line for line in lines if HEADING not in line] == []
 
 
 def test_failing_confirms_log_few_tracebacks(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

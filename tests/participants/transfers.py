@@ -32,7 +32,8 @@ class Bank(DatabaseParticipant):
             raise KeyError("currency")
         connection.cursor().execute(f"INSERT INTO bookings VALUES ({amount})")
 
-    cancel = reserve
+    def cancel(self, connection: Any, amount: int) -> None:
+        pass
 
 
 def query(url: str, sql: str) -> list[Any]:
