@@ -74,15 +74,21 @@ class CallNotes:
         return self._read_after(lambda: None)
 
     def add(self, note: CallNote) -> list[CallNote]:
-        return self._read_after(lambda: self._write(note, note.state, self._store.kept_ms))
+        kept_ms = self._store.kept_ms
+        notes = self._read_after(lambda: self._write(note, note.state, kept_ms))
+        own = next((each for each in notes if each.txid == note.txid and each.participant == note.participant), note)
+        if own == note:
+            return notes
+        # The transaction repeats a call that has not reached the participant.
+        return self._read_after(lambda: self._write(note, note.state, kept_ms, own))
 
     def end(self, note: CallNote, state: CallState) -> list[CallNote]:
         """Change the state of a SENT note. It is kept for the running calls that its reservation may have refused."""
-        return self._read_after(lambda: self._write(note, state, limits.TIMEOUT_MS_MAX))
+        return self._read_after(lambda: self._write(note, state, limits.TIMEOUT_MS_MAX, note))
 
-    def _write(self, note: CallNote, state: CallState, kept_ms: int) -> None:
+    def _write(self, note: CallNote, state: CallState, kept_ms: int, old: CallNote | None = None) -> None:
         text = note._replace(state=state).format()
-        replaced = None if state is note.state else note.format()
+        replaced = None if old is None else old.format()
         due_ms = max(self._store.now_ms(), note.deadline_ms) + kept_ms
         self._store.write_call_note(self._group, _hash(note.txid, note.participant), text, due_ms, replaced)
 

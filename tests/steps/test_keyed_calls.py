@@ -18,14 +18,16 @@ from pathlib import Path
 from random import Random
 from threading import Barrier, Event
 from typing import Any
+from unittest.mock import patch
 
 import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftcoord import AsyncClient, Attempt, Client, Declined, RequestInProgress
+from raftcoord import AsyncClient, Attempt, Client, Declined, RequestInProgress, Unavailable
 from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.txn.keyed_calls import KeyedCall
 from raftcoord.config import Config
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from tests.databases.banks import PostgreSqlBank
@@ -305,3 +307,44 @@ def test_repeat_waits_for_completion(shop: Shop, seats: Seats, send: Any, monkey
         assert seats.sold == ["opera"]
     finally:
         may_confirm.set()
+
+
+@SQLITE
+def test_repeat_does_not_release_a_call_that_was_never_sent(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    def work(tx: Attempt, crashes: bool) -> str:
+        with suppress(Unavailable):
+            tx.call("absent", 1)
+        if crashes:
+            raise Crash
+        return "paid"
+
+    monkeypatch.setattr("raftcoord.client.transport.failover.STARTUP_RETRY_S", 0)
+    monkeypatch.delattr(KeyedCall, "_try_release")  # it would wait for the absent participant
+    with pytest.raises(Crash):
+        shop.client.run(partial(work, crashes=True), key="k", timeout=TIMEOUT_S)
+    assert shop.client.run(partial(work, crashes=False), key="k", timeout=TIMEOUT_S) == "paid"
+
+
+@SQLITE
+def test_declined_parallel_call_does_not_keep_its_other_reservation(
+    config: Config, shop: Shop, seats: Seats, tmp_path: Path
+) -> None:
+    async def book_both(tx: Any) -> None:
+        await asyncio.gather(tx.call(other.hall, "second"), tx.call(seats.hall, "opera"))
+
+    async def send_duplicate() -> None:
+        async with AsyncClient.from_config(config, resources={"orders": shop.orders.url}) as client:
+            await client.run(book_both, key="k", timeout=TIMEOUT_S, attempts=1)
+
+    def original(tx: Attempt) -> None:
+        tx.call(other.hall, "first")
+        tx.call(seats.hall, "opera")
+        # Its wait outlasts the original, so the duplicate must give way by itself.
+        endless = patch.object(KeyedCall, "_compute_deadline", lambda call, _: call._tx.io.time() + 2 * TIMEOUT_S)
+        with endless, ThreadPoolExecutor(1) as pool, pytest.raises(RequestInProgress):
+            pool.submit(asyncio.run, send_duplicate()).result()
+
+    with ExitStack() as stack:
+        other = serve_seats(stack, config, tmp_path)
+        shop.client.run(original, key="k", timeout=TIMEOUT_S, wait="completed")
+    assert other.sold == ["first"]

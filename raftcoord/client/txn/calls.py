@@ -51,6 +51,7 @@ class CallChecks(Protocol):
     """See KeyedCall."""
 
     async def before_send(self, patience_s: float) -> None: ...
+    async def on_unsent(self) -> None: ...
     async def check_refusal(self, patience_s: float, *, may_prepare: bool) -> None: ...
 
 
@@ -71,6 +72,8 @@ class ParticipantCalls:
         self._txid = txid
         self.called: set[str] = set()
         self.prepared: list[str] = []
+        self.are_parallel = False
+        """Whether a call has started while another was waiting for its vote."""
         self.unsure: list[str] = []
         self.are_named = False
         """Whether the recorded decision is this client's proposal. If so, the nodes deliver it to ``names``."""
@@ -131,6 +134,7 @@ class ParticipantCalls:
         self._started.append(name)
         self._work.check_scopes()  # again, because another thread may have set a savepoint since the caller's check
         self.called.add(name)
+        self.are_parallel |= bool(self.unsure)
         self.unsure.append(name)
         deadline = self._io.time() + left
         try:
@@ -144,6 +148,8 @@ class ParticipantCalls:
             raise self._force_rollback(reason, name, cause) from None
         except RaftcoordError as error:
             self.unsure.remove(name)  # the request never reached the participant
+            if checks is not None and isinstance(error, NotYet):
+                await checks.on_unsent()
             self.called.discard(name)
             if isinstance(error, NotYet):  # `run` would not retry NotYet
                 raise ParticipantUnavailable(str(error), self._txid, name, AbortCause.NOT_CONNECTED) from None

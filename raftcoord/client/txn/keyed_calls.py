@@ -43,6 +43,7 @@ class KeyedCall:
     """The checks around one participant call of a keyed transaction."""
 
     _notes: CallNotes
+    _has_note = False
 
     def __init__(self, tx: _Caller, request: Request, participant: str) -> None:
         self._tx = tx
@@ -63,10 +64,18 @@ class KeyedCall:
         except RaftcoordError as error:
             tx.set_rollback_only(error)
             raise
-        until = self._compute_deadline(patience_s)
+        self._has_note = True
+        # A participant that is down must not use up the call's time. ``check_refusal`` covers a missed release.
+        until = self._compute_deadline(patience_s / 4)
         for note in self._list_suspects(notes):
             if await self._try_release(note, until) is State.ABORTED:
                 self._harmless.add(note.txid)
+
+    async def on_unsent(self) -> None:
+        """Record that the participant holds nothing, so that later attempts do not wait for a release."""
+        if self._has_note:
+            with suppress(RaftcoordError):
+                await self._request.call(self._notes.end, self._own, CallState.DECLINED)
 
     async def check_refusal(self, patience_s: float, *, may_prepare: bool) -> None:
         """Raise RequestInProgress unless the refusal is real.
@@ -108,9 +117,11 @@ class KeyedCall:
         return [each for each in same if each.state is not CallState.DECLINED and each.txid not in self._harmless]
 
     def _is_awaited_by(self, txid: str, notes: list[CallNote]) -> bool:
-        """Return whether that attempt was declined by a participant at which this one holds a reservation."""
-        declined = {each.participant for each in notes if each.txid == txid and each.state is CallState.DECLINED}
-        return not declined.isdisjoint(self._tx.calls.prepared)
+        """Return whether that attempt may be waiting for one of this attempt's reservations."""
+        calls = self._tx.calls
+        # Parallel calls arrive in any order, so one that has no vote may be waiting for a participant's lock.
+        states = (CallState.DECLINED, CallState.SENT) if calls.are_parallel else (CallState.DECLINED,)
+        return any(each.txid == txid and each.state in states and each.participant in calls.prepared for each in notes)
 
     @property
     def _owns_key(self) -> bool:
