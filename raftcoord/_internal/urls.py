@@ -19,7 +19,7 @@ _LIBPQ_URL_PATTERN: Final = re.compile(r"([^:]*)://((?:[^/@]*@)?[^/?]*)([^?]*)\?
 _HOST: Final = re.compile(r"(?:\[([^\[\]]+)\]|([^:\[\]]*))(?::[0-9]*)?")
 _ENCODED_USERINFO: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")
 """Text that needs no encoding in a URL's user and password (RFC 3986, section 3.2.1, without ':')."""
-_DELIMITERS: Final = re.compile(r"[@/?#:]")
+_DELIMITERS: Final = re.compile(r"[@/?#:,]")
 _PART_LENGTH_MIN: Final = 3
 """Shorter password fragments are not masked, because they occur in almost any text."""
 
@@ -70,18 +70,26 @@ class Url:
         """Replace this URL's passwords in ``text`` with ``***``.
 
         Both the encoded and the decoded forms are masked. A driver may split a password at a URL delimiter, so the
-        pieces between delimiters are masked too, unless they are very short.
+        pieces between delimiters are masked too, unless they are very short. A piece that the driver mistakes for a
+        host may appear in lower case.
         """
         options = [value for name, value in parse_qsl(self.query) if "pass" in name.lower()]
         whole = {
             form
-            for each in (self.password or "", *options)
+            for each in (self.password or "", self._intended_password(), *options)
             for form in (each, unquote(each), quote(unquote(each), safe=""))
         }
         parts = {part for form in whole for part in _DELIMITERS.split(form) if len(part) >= _PART_LENGTH_MIN}
-        for secret in sorted((whole | parts) - {""}, key=len, reverse=True):
+        hosts = {part.lower() for part in parts if f"@{part}" in self.authority}
+        for secret in sorted((whole | parts | hosts) - {""}, key=len, reverse=True):
             text = text.replace(secret, "***")
         return text
+
+    def _intended_password(self) -> str:
+        """Return the whole password, even if an unencoded '/', '?' or '#' in it has ended the authority early."""
+        rest = self.path or f"?{self.query}#{self.fragment}"
+        login = (self.authority + rest).rpartition("@")[0]
+        return login.partition(":")[2]
 
 
 def parse_host(text: str) -> tuple[str, int | None]:

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal import permissions
+from raftcoord._internal.urls import Url
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers, registry
@@ -206,8 +207,9 @@ class ThreadSessions:
                 for sql in (statements.lock_wait(_LOCK_WAIT_MS), *statements.own.settings):
                     execute(session, sql)
         except (SqlError, ConnectionLost) as error:
-            self.trouble = str(error)
-            raise StorageError(f"the participant's database cannot be used: {error}") from None
+            why = Url.parse(self._url).scrub(str(error))
+            self.trouble = why
+            raise StorageError(f"the participant's database cannot be used: {why}") from None
         self.trouble = ""
         self._local.session = session
         self._open.append(session)

@@ -17,7 +17,7 @@ import pytest
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.programs import LoginRefused, Statement
-from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.errors import ConfigError, LocalProtocolError, StorageError
 from raftcoord.participants import serve as serving
 from raftcoord.participants.interface import Participant
 from raftcoord.processes import daemon
@@ -192,3 +192,17 @@ def test_serve_refuses_participant_class(tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").write_text(CONFIG.format(port=2))
     with pytest.raises(LocalProtocolError, match=r"AnySeats is a class; pass an instance instead: AnySeats\(\.\.\.\)"):
         serving.run(seat_participant.AnySeats, "seats", Config.load(tmp_path / "cluster.yaml"))
+
+
+@pytest.mark.parametrize("scheme", ["postgresql", "mariadb"])
+@pytest.mark.parametrize("password", ["P@Canary", "P@Canary/x", "P@Canary1,Canary2"])
+def test_connection_error_omits_unencoded_password(
+    scheme: str, password: str, refusing: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_lookup(*arguments: object, **options: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)  # the driver mistakes part of the password for a host
+    with pytest.raises(StorageError, match="database cannot be used") as raised:
+        seat_participant.AnySeats("seats", f"{scheme}://app:{password}@127.0.0.1:{refusing}/shop")
+    assert "canary" not in str(raised.value).lower()
