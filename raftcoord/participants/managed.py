@@ -58,6 +58,9 @@ from raftcoord.types import Payload, TxId, Vote, validate_name
 from raftcoord.values.snapshots import DoesNotFit
 
 _log: Final = logging.getLogger("raftcoord.participants")
+_NEWEST_FIRST_S: Final = 2.0
+"""How long new transactions take priority after a commit or abort has failed for the first time (s)."""
+
 GROUP_COMMIT_S: Final = 0.05
 """The group commit window, in seconds. Requests in one group share a local transaction and wait for its commit."""
 
@@ -82,6 +85,7 @@ class _ClusterBranches:
         self.blocked = BlockedPrepares()
         self.source = RequestSource(serve)
         self.backlog: deque[Request] = deque()
+        self.newest_first_until = 0.0
         self.is_retrying = False
         self.is_served = False
         """Whether a worker is attached, and will call ``run`` again to collect deferred replies."""
@@ -255,6 +259,8 @@ class ManagedParticipant(SeveralClusters):
         retried: list[Request] = []
         for request in part.backlog:
             (retried if request in part.source.failed or request in part.blocked else new).append(request)
+        if monotonic() < part.newest_first_until:
+            new = _sort_newest_first(new)
         part.is_retrying = bool(retried) and not (new and part.is_retrying)
         replies = self._serve_each(retried) if part.is_retrying else self._serve_as_group(new)
         if part.is_retrying:
@@ -265,6 +271,8 @@ class ManagedParticipant(SeveralClusters):
         )
         for request, reply in replies:
             part.source.failed.record(request, reply)
+            if not part.is_retrying and request in part.source.failed:
+                part.newest_first_until = monotonic() + _NEWEST_FIRST_S
         return replies
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
@@ -448,6 +456,17 @@ class ManagedParticipant(SeveralClusters):
                 f"{sanitize(repr(result))}. To vote no, raise VoteNo"
             )
         return result
+
+
+def _sort_newest_first(requests: list[Request]) -> list[Request]:
+    """Put the requests of branches with a prepare first, and the others by their age. Each branch keeps its order.
+
+    An instance can inherit hundreds of failing outcomes from another one, and cannot recognise them before they fail.
+    """
+    preparing = {each.txid for each in requests if isinstance(each, Prepare)}
+    others = [each for each in requests if each.txid not in preparing]
+    others.sort(key=lambda each: each.txid, reverse=True)
+    return [each for each in requests if each.txid in preparing] + others
 
 
 def _answer_duplicates(replies: Replies, waiting: Sequence[Request]) -> Replies:
