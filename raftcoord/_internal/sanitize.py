@@ -26,8 +26,22 @@ LOG_RECORD_LENGTH_MAX: Final = 8_000
 
 
 _TRUNCATION_SUFFIX: Final = " ..."
-_URL: Final = re.compile(r"(?<=://)(?:\S*@)?([^\s/?#]*)[^\s'\")]*")
-"""Matches the part of a URL after the scheme. Anything but the host may be secret."""
+_URL: Final = re.compile(r"""(?<=://)\S*[^\s'")>,;:.]""")
+"""Matches the part of a URL after the scheme, without the punctuation that follows it."""
+_AUTHORITY_END: Final = re.compile(r"[/?#]")
+_REQUEST_PATH: Final = re.compile(r"(?<=with url: )/\S*")
+"""Matches the path and query in a connection error of urllib3 or requests."""
+_REQUEST_PART_LABELS: Final = (
+    "header value",  # requests, httpx and urllib, usually for a token that ends with a newline
+    "Invalid URL",  # requests
+    "No connection adapters were found for",  # requests
+    "Redirect location",  # httpx
+    "unknown url type",  # urllib
+    "nonnumeric port",  # urllib, for a URL with a password
+    "can't contain control characters",  # urllib
+)
+_REQUEST_PART: Final = re.compile(rf"""((?:{"|".join(_REQUEST_PART_LABELS)})[:.]? b?(['"]))(?:\\.|(?!\2).)*""")
+"""Matches a label and the header or partial URL that an HTTP library quotes after it, up to the closing quote."""
 _JOINER: Final = re.compile("[\u200c\u200d]")
 _VIRAMA: Final = 9
 """The combining class of the signs that join consonants in Indic scripts."""
@@ -71,13 +85,34 @@ def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
     )
 
 
-def sanitize_error(error: object) -> str:
-    """Return the text of an application or outbox error in a form that is safe to show in status reports.
+def scrub_error(error: object) -> str:
+    """Return the text of ``error`` without the parts of an HTTP request that may be secret.
 
-    Each URL is reduced to its scheme and host, because the other parts may be secret.
+    Call this before an unexpected exception's text is stored or sent to another process. Each URL is reduced to its
+    scheme, host and port. The paths and header values that HTTP libraries quote are replaced with ``***``.
     """
-    text = _URL.sub(r"\1", str(error)[: 10 * limits.REASON_LENGTH_MAX])
+    text = _REQUEST_PART.sub(r"\1***", str(error))
+    text = _REQUEST_PATH.sub("***", text)
+    return _URL.sub(_extract_host, text)
+
+
+def _extract_host(url: re.Match[str]) -> str:
+    authority, *rest = _AUTHORITY_END.split(url[0], maxsplit=1)
+    if rest and "@" in rest[0]:  # it may end a password or be part of a query, so either side may be secret
+        return "***"
+    return authority.rpartition("@")[2]
+
+
+def sanitize_error(error: object) -> str:
+    """Return the scrubbed text of ``error`` as one line that fits into a status report."""
+    text = scrub_error(error)
     return sanitize(text, limits.REASON_LENGTH_MAX - len(_TRUNCATION_SUFFIX))
+
+
+def may_contain_password(text: str) -> bool:
+    """Return whether ``text`` looks like a URL or a connection string, with or without a scheme."""
+    login = text.rpartition("@")[0]
+    return "://" in text or ":" in login or "password=" in text.lower()
 
 
 def short_repr(value: object) -> str:

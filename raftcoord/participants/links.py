@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import scrub_error
 from raftcoord.api.payloads import validate_result
 from raftcoord.api.roster import ROSTER, NodeAddress
 from raftcoord.config import Address
@@ -106,7 +107,7 @@ class IncomingRequest:
         if isinstance(reply, Vote) and reply.reason:
             reply = reply._replace(reason=escape_surrogates(reply.reason)[: limits.REASON_LENGTH_MAX])
         elif isinstance(reply, RaftcoordError):
-            text = escape_surrogates(str(reply))
+            text = escape_surrogates(scrub_error(reply))
             if isinstance(reply, NotPrepared | AlreadyCommitted) and not isinstance(self.request, Prepare):
                 reply = NotPrepared(text) if isinstance(reply, NotPrepared) else AlreadyCommitted(text)
             elif isinstance(self.request, Prepare) or text != str(reply):

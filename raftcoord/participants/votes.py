@@ -9,6 +9,7 @@ import logging
 from typing import Final
 
 from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_reason
+from raftcoord._internal.sanitize import scrub_error
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.errors import AbortCause, prefix_with_code
@@ -51,8 +52,8 @@ def late_vote(detail: str = "") -> Vote:
 
 
 def busy_vote(why: str) -> Vote:
-    """Return a retryable no vote for a request that had no effect."""
-    return Vote.no(retryable_reason(why), cause=AbortCause.UNAVAILABLE)
+    """Return a retryable no vote for a request that had no effect. ``why`` may quote an exception."""
+    return Vote.no(retryable_reason(scrub_error(why)), cause=AbortCause.UNAVAILABLE)
 
 
 def payload_mismatch_vote(txid: TxId) -> Vote:
@@ -68,7 +69,7 @@ def already_finished_vote(state: BranchState, txid: TxId) -> Vote:
 
 def failure_vote(function: str, participant: str, error: Exception) -> Vote:
     """Return the no vote for a user function that raised ``error`` and was rolled back. Log unexpected errors."""
-    text = str(error).partition("\n")[0]
+    text = scrub_error(error).partition("\n")[0]
     if any(base.__name__ == "IntegrityError" for base in type(error).__mro__):  # DB-API 2.0: a violated constraint
         return Vote.no(text or f"participant {participant} gave no reason")
     _log.error("%s of participant %s failed, and its changes were undone", function, participant, exc_info=error)

@@ -617,7 +617,7 @@ class Worker:
     def _send_health_report(self) -> None:
         report, now = ReportRequest(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
         if self._outage_since is not None:
-            why = sanitize(self._state_trouble(), limits.REASON_LENGTH_MAX)
+            why = sanitize_error(self._state_trouble())
             report = report._replace(trouble=why, trouble_ms=int((now - self._outage_since) * 1000))
         if late := self._doubts.overdue_errors(now):
             oldest, error = min(late), sanitize_error(next(filter(None, late.values()), ""))

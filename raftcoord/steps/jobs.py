@@ -16,8 +16,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize, scrub_error
 from raftcoord.databases.programs import SqlProgram
+from raftcoord.errors import Refused
 from raftcoord.steps.origin import ANY_ORIGIN, DUMPED_MESSAGE, Origin
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.states import (
@@ -310,6 +311,8 @@ def delete_due(pool: SessionPool, table: Table, now_ms: int, condition: str = "1
 
 
 def format_error(error: object) -> str:
-    """Format an error as one line for the ``last_error`` column."""
+    """Format an error as one line for the ``last_error`` column. An unexpected exception is scrubbed."""
     text = f"{type(error).__name__}: {error}" if isinstance(error, BaseException) else error
+    if isinstance(error, BaseException) and not isinstance(error, Refused):
+        text = scrub_error(text)
     return sanitize(text, limits.REASON_LENGTH_MAX)
