@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from raftcoord._internal.sanitize import may_contain_password
 from raftcoord_cli.errors import BROKEN, UNAVAILABLE, USAGE
 from raftcoord_cli.options import (
     CommandGroup,
@@ -41,7 +42,8 @@ def parse_participant_sources(
     found = {}
     for each in given:
         name, _, source = each.partition("=")
-        if not (name and source) or "://" in name:
+        lacks_scheme = "://" not in source and may_contain_password(each) and not Path(source).exists()
+        if not (name and source) or ":" in name or lacks_scheme:
             raise click.BadParameter(
                 "it must have the form NAME=FILE or NAME=URL, such as bank-a=postgresql://app@db1/bank"
             )
@@ -56,7 +58,7 @@ def _parse_source(name: str, source: str) -> ParticipantSource:
     if "://" not in source:
         return Path(source)
     try:
-        return ResourceConfig.from_url(name, source)
+        return ResourceConfig.from_url(name, source, noun="participant")
     except ConfigError as error:
         raise click.BadParameter(str(error)) from None
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftcoord._internal.sanitize import may_contain_password
 from raftcoord_cli.options import Output, add_cwd_to_path, complete_resource_name, with_cluster, with_metrics
 from raftcoord_cli.outbox import (
     parse_header_options,
@@ -105,6 +106,8 @@ def worker(
     served = {}
     for each in participants:
         name, _, source = each.partition("=")
+        if may_contain_password(each):
+            raise click.UsageError("--participant must have the form NAME=MODULE:OBJECT, got a URL")
         if ":" not in source:
             raise click.UsageError(f"--participant must have the form NAME=MODULE:OBJECT, got {each!r}")
         if name in served:

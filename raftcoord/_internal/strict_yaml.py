@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 import yaml
 
+from raftcoord._internal.sanitize import may_contain_password
 from raftcoord.errors import ConfigError
 
 _TAG: Final = "tag:yaml.org,2002:"
@@ -308,6 +309,8 @@ class Value:
 def _format_value(written: str) -> str:
     """Format a value for an error message. A URL is cut after its scheme, because it may contain a password."""
     before, separator, _ = written.partition("://")
-    if separator:
+    if may_contain_password(before):  # the scheme is missing
+        written = "***"
+    elif separator:
         written = f"{before}://..."
     return repr(written if len(written) <= 40 else written[:37] + "...")

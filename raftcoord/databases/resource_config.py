@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from raftcoord._internal.sanitize import may_contain_password
 from raftcoord._internal.strict_yaml import escape, expand, has_variable
 from raftcoord._internal.urls import Url, expand_url
 from raftcoord.databases import registry
@@ -37,24 +38,26 @@ class ResourceConfig:
     """A resource's configuration.
 
     ``name`` is also the name of its branches. ``written`` is the URL before variable expansion. ``place`` is the file
-    and line for error messages. SQLite paths are relative to ``directory``.
+    and line for error messages. SQLite paths are relative to ``directory``. ``noun`` is what error messages call
+    the owner of the URL.
     """
 
     name: Branch
     written: str = field(repr=False)
     place: str = field(default="", repr=False, compare=False)
     directory: Path = field(default=Path(), repr=False, compare=False)
+    noun: str = field(default="resource", repr=False, compare=False)
 
     @classmethod
-    def from_url(cls, name: str, url: object) -> ResourceConfig:
+    def from_url(cls, name: str, url: object, *, noun: str = "resource") -> ResourceConfig:
         """Create a resource from a URL passed by the application. Raises ConfigError or LocalProtocolError.
 
         Variables are not expanded, and paths are relative to the working directory.
         """
         url = format_sqlalchemy_url(url) if hasattr(url, "render_as_string") else url
         if not isinstance(url, str):
-            raise LocalProtocolError(f"the resource {name!r} must be a database URL, got {type(url).__name__}")
-        resource = cls(Branch(name), escape(url), directory=Path.cwd())
+            raise LocalProtocolError(f"the {noun} {name!r} must be a database URL, got {type(url).__name__}")
+        resource = cls(Branch(name), escape(url), directory=Path.cwd(), noun=noun)
         resource.check()
         return resource
 
@@ -63,12 +66,12 @@ class ResourceConfig:
 
         A URL with environment variables is not validated until it is used.
         """
-        if "://" in self.name:
+        if may_contain_password(self.name):
             raise self._config_error(
                 "a resource name must not be a URL; use a name such as 'name: ledger', and put the URL after 'url:'"
             )
         try:
-            validate_name(self.name, "resource")
+            validate_name(self.name, self.noun)
         except LocalProtocolError as error:
             raise self._config_error(str(error)) from None
         if not has_variable(self.written):
@@ -89,7 +92,7 @@ class ResourceConfig:
             raise self._config_error(str(error)) from None
         if what:
             raise self._config_error(
-                f"the URL of resource {self.name!r} {what}; expected {registry.format_example_urls()}"
+                f"the URL of {self.noun} {self.name!r} {what}; expected {registry.format_example_urls()}"
             )
         return absolute
 

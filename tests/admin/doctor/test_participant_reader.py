@@ -122,9 +122,21 @@ def test_missing_file_is_not_created(tmp_path: Path) -> None:
     assert not (tmp_path / "bank.db").exists()
 
 
-@pytest.mark.parametrize("value", ["postgresql://app:secret@db/bank?sslmode=require", "bank=redis://:secret@db"])
-def test_invalid_option_does_not_show_password(value: str) -> None:
-    done = CliRunner().invoke(main, ["doctor", "--audit", "--participant", value])
+@pytest.mark.parametrize(
+    "value",
+    [
+        "postgresql://app:secret@db/bank?sslmode=require",
+        "bank=redis://:secret@db",
+        "bank=app:secret@db/bank",
+        "app:secret@db/bank?sslmode=require",
+        "bank=host=db password=secret",
+        "bank=postgresql://app:x/secret@db/bank",
+    ],
+)
+@pytest.mark.parametrize("command", [["doctor", "--audit"], ["txn", "record"]])
+def test_invalid_option_does_not_show_password(command: list[str], value: str) -> None:
+    done = CliRunner().invoke(main, [*command, "--participant", value])
     assert done.exit_code == 2
     assert "postgresql://" in done.output
     assert "secret" not in done.output
+    assert "resource" not in done.output
