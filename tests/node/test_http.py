@@ -531,7 +531,7 @@ async def test_metrics_report_open_ages_and_queue_lengths() -> None:
     assert (
         list(used)
         == list(most)
-        == ["transactions", "proposals", "deliveries", "acknowledgements", "watchers", "handoffs"]
+        == ["transactions", "proposals", "deliveries", "acknowledgements", "watchers", "handoffs", "http"]
     )
     assert used["deliveries"] == 3
     assert most["deliveries"] == NodeBounds().deliveries_pending_max

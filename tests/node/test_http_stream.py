@@ -166,11 +166,16 @@ async def test_streams_are_limited_and_close_on_shutdown(
                 assert (first.status_code, second.status_code) == (200, 200)
                 assert (await world.http.get("/v1/watch", headers=STREAM)).status_code == 503
                 assert (await world.http.get("/livez")).status_code == 200
+                metrics = (await world.http.get("/metrics")).text
+                assert 'raftcoord_queue_length{queue="http"} 2' in metrics
+                assert 'raftcoord_queue_length_max{queue="http"} 2' in metrics
             await async_until(lambda: not world.port._server.server_state.tasks)
         reader, writer = await _following(world)
     await reader.read()
     writer.close()
-    assert not caplog.records  # the server would complain of a stream that it has to cut off
+    # The server would also log an error about a stream that it has to cut off.
+    assert {(each.name, each.levelname) for each in caplog.records} == {("raftcoord.http", "WARNING")}
+    assert "at its limit of 2 requests and event streams" in caplog.text
 
 
 async def test_disconnected_client_frees_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:

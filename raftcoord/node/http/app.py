@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import time
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -34,6 +35,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.api import operations
 from raftcoord.api.operations import Operation
 from raftcoord.errors import (
@@ -202,6 +204,7 @@ class _HttpHandlers:
         self._metrics = metrics
         self._cluster = cluster
         self._busy = 0
+        self._limited_log = RateLimitedLogger(log, time.monotonic)
         self._served = {each.operation.name: each for each in handlers.methods_for_role(Role.OPERATOR).values()}
         self._operations = {
             **{name: each.operation for name, each in self._served.items()},
@@ -234,6 +237,7 @@ class _HttpHandlers:
             )
 
         facts = await self._gate.call(read_measurements, _READINESS_TIMEOUT_S)
+        facts = facts._replace(queues={**facts.queues, "http": (self._busy, limits.HTTP_OPERATIONS_MAX)})
         return Response(self._metrics.render(facts), media_type=CONTENT_TYPE)
 
     async def serve_openapi(self, request: Request) -> Response:
@@ -244,6 +248,11 @@ class _HttpHandlers:
         """Serve ``/v1/{name}``. Raises Overloaded if too many operations are in progress."""
         check_host(request)
         if self._busy >= limits.HTTP_OPERATIONS_MAX:
+            self._limited_log.warning(
+                "refused a request, because the HTTP port is at its limit of %d requests and event streams; "
+                "close unused /v1/watch streams, or send some callers to another node",
+                limits.HTTP_OPERATIONS_MAX,
+            )
             raise Overloaded(f"{self._busy} requests are in progress here, the limit; try again, or ask another node")
         self._busy += 1
         is_stream = False

@@ -101,8 +101,11 @@ class AuthenticatedApp:
                 scope[_AUTHENTICATE_KEY] = partial(self._authenticate, scope)
             except NotTrusted as error:
                 body = {"error": "not_trusted", "message": str(error)}
-                asked = {"WWW-Authenticate": 'Basic realm="raftcoord: any name, and a token as the password"'}
-                await JSONResponse(body, 401, asked)(scope, receive, send)
+                headers = {
+                    "WWW-Authenticate": 'Basic realm="raftcoord: any name, and a token as the password"',
+                    "Connection": "close",  # only a new handshake can present a renewed certificate
+                }
+                await JSONResponse(body, 401, headers)(scope, receive, send)
                 return
         await self._app(scope, receive, send)
 
