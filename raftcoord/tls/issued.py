@@ -5,7 +5,8 @@ nodes store only the SHA-256 of a token; a slow hash is not necessary for 256 ra
 or an error.
 
 A line in one of the files is ``ROLE:NAME``, the expiry (Unix time in s), and the id in hex: the SHA-256 of a token, or
-the serial number of a certificate. Such a line cannot be used to connect.
+the serial number of a certificate. Such a line cannot be used to connect. Operators also write lines in ``revoked``, so
+that file accepts serial numbers as openssl prints them.
 
     tokens     the tokens that the nodes accept
     issued     all issued certificates, so that they can be revoked. It stays with the authority
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import secrets
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -41,6 +43,12 @@ REVOKED: Final = "revoked"
 
 _ID_DIGITS: Final = {TOKENS: 64, ISSUED: 40, REVOKED: 40}
 """The id length in each list, used to detect truncated lines."""
+_SERIAL_FORMS: Final = (
+    r"serial=([0-9a-f]+)",  # openssl x509 -serial
+    r"([0-9a-f]{2}(?::[0-9a-f]{2})+)",  # openssl x509 -text
+    r"[0-9]+ \(0x([0-9a-f]+)\)",  # the same, for a number of up to 8 bytes
+    r"(?![0-9]+$)((?:[0-9a-f]{2})+)",  # plain hex, unless it could be a decimal number
+)
 _EXPIRED_RETENTION_S: Final = 30 * 86_400
 """How long expired credentials stay listed, so that their owners get a precise error message (s)."""
 _NEW_TOKEN_ADVICE: Final = "issue a new one: raftcoord certs issue --token"
@@ -79,7 +87,7 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
         raise ConfigError(
             f"other users than its owner can access {path} ({mode}): {permissions.secret_mode_advice(path)}"
         )
-    lines = text.splitlines()
+    lines = text.splitlines(keepends=True)
     if len(lines) > limits.ISSUED_MAX:
         raise ConfigError(
             f"{path} has {len(lines)} lines, at most {limits.ISSUED_MAX} are allowed: delete those that have expired"
@@ -89,7 +97,7 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
 
 def parse(lines: Iterable[str], name: str, source: str) -> list[IssuedCredential]:
     """Parse lines of the list ``name``. Raises ConfigError, which names their ``source``."""
-    return [_parse_entry(line, _ID_DIGITS[name], f"{source}:{at}") for at, line in enumerate(lines, 1) if line.strip()]
+    return [_parse_entry(line, name, f"{source}:{at}") for at, line in enumerate(lines, 1) if line.strip()]
 
 
 def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -> None:
@@ -123,17 +131,34 @@ def add_revoked(directory: Path, credentials: Sequence[IssuedCredential]) -> Non
         write(directory, REVOKED, [*known, *credentials])
 
 
-def _parse_entry(line: str, digits: int, place: str) -> IssuedCredential:
+def _parse_entry(line: str, name: str, place: str) -> IssuedCredential:
+    digits = _ID_DIGITS[name]
     try:
-        who, expires_s, credential_id = line.split()
+        who, expires_s, credential_id = line.strip().split(maxsplit=2)
+        if name == REVOKED:
+            credential_id = _parse_serial(credential_id, has_line_end=line.endswith("\n"))
         if len(credential_id) == digits and int(credential_id, 16) >= 0:
             return IssuedCredential(Principal.parse(who), int(expires_s), credential_id)
     except (ValueError, LocalProtocolError):
         pass
-    raise ConfigError(
-        f"{place}: this line is not ROLE:NAME, a time and {digits} hex digits: copy the file again from the directory "
-        "with authority.pem"
-    )
+    advice = "copy the file again from the directory with authority.pem"
+    if name == REVOKED:
+        advice += ". If you wrote the line, end it with the whole output of `openssl x509 -noout -serial` and a newline"
+    raise ConfigError(f"{place}: this line is not ROLE:NAME, a time and {digits} hex digits: {advice}")
+
+
+def _parse_serial(text: str, *, has_line_end: bool) -> str:
+    """Convert a serial number in the ``revoked`` list to a certificate id. Raises ValueError."""
+    for form in _SERIAL_FORMS:
+        if found := re.fullmatch(form, text, re.IGNORECASE):
+            digits = found[1].replace(":", "")
+            break
+    else:
+        digits = text
+    # A short number without a line end may be the result of an interrupted copy.
+    if len(digits) == _ID_DIGITS[REVOKED] or (found and has_line_end):
+        return serial_id(digits)
+    raise ValueError("the serial number is incomplete or ambiguous")
 
 
 # -- tokens -------------------------------------------------------------------------------------------------------

@@ -123,3 +123,23 @@ def test_long_expired_credentials_are_pruned(tmp_path: Path, authority: Authorit
     for days in (-31, -29, 1):
         authority.issue_token(Principal.parse(f"client:c{abs(days)}"), days=days)
     assert [each.principal.name for each in issued.read(tmp_path, issued.TOKENS)] == ["c29", "c1"]
+
+
+@pytest.mark.parametrize(
+    "serial", [f"{0xABC12:040x}", "0ABC12", "0abc12", "serial=0ABC12", "0a:bc:12", "00:0A:BC:12", "703506 (0xabc12)"]
+)
+def test_serial_number_is_accepted_as_openssl_prints_it(
+    serial: str, tmp_path: Path, authority: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cryptography.x509.random_serial_number", lambda: 0xABC12)
+    path = authority.issue(SHOP)
+    (tmp_path / issued.REVOKED).write_text(f"client:shop 4000000000 {serial}\r\n")
+    with pytest.raises(ConfigError, match="it was revoked"):
+        Keyring(path)
+
+
+@pytest.mark.parametrize("ending", ["703506\n", "0a:bc", "0ABC", "0a:bc:\n", "serial=\n", "AB" * 32 + "\n"])
+def test_ambiguous_or_incomplete_serial_number_is_rejected(ending: str, tmp_path: Path, authority: Authority) -> None:
+    (tmp_path / issued.REVOKED).write_text(f"client:shop 4000000000 {ending}")
+    with pytest.raises(ConfigError, match=r"revoked:1: .*openssl x509"):
+        issued.read(tmp_path, issued.REVOKED)
