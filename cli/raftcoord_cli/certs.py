@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
     from rich.console import Group
 
+    from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.config import Config
+    from raftcoord.errors import ConfigError
     from raftcoord.tls.authority import Authority
     from raftcoord.tls.listing import CredentialsRow
 
@@ -58,6 +60,12 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
             "(raftcoord certs issue client:NAME), and copy it too. Old and new certificates do not work together"
         )
         lines = [*(f"issued {path}" for path in files), advice]
+        lines.append(
+            "The old tokens stay valid; the file certs/tokens on each node lists them. To end them, issue new ones "
+            f"with --token, and copy {_certs_directory(config) / 'tokens'} over that file, even if it is empty"
+        )
+        lines += _describe_kept_tokens(config)
+        lines.append(_describe_authorities_file(config))
         output.print_result({"directory": str(config.tls), "issued": files}, "\n".join(lines))
         return
     config = enable_tls(config)
@@ -134,6 +142,8 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
 
     Run it in the directory of the authority. It needs no running node. Revoked certificates are not renewed. Nodes that
     joined with a token keep their keys, so the command prints an invitation command for each of them.
+
+    Tokens are not renewed. Replace one with 'certs issue --token', which revokes the old one.
     """
     import asyncio
 
@@ -144,7 +154,8 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
 
     directory = _certs_directory(config)
     authority = load_authority(config)
-    asyncio.run(_send_revocations(config, authority))  # a restored directory may lack revocations
+    client = _create_client(config)
+    asyncio.run(_send_revocations(config, authority, client))  # a restored directory may lack revocations
     issued = authority.renew(days, only_due=not every)
     names = [node.name for node in load_members(config) if not (directory / f"node.{node.name}.pem").exists()]
     valid = [] if every else [row.who for row in list_remote_certificates(directory, names) if not row.is_renewal_due]
@@ -166,10 +177,11 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
 def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, output: Output) -> None:
     """Revoke the certificates and the token of WHO, such as client:shop.
 
-    The command sends the revocation to every node, and names the nodes that did not confirm it. A node closes the
-    affected connections within a second.
+    The command sends the revocation to every node, and names the nodes that did not confirm it. Within a second, a
+    node refuses the credentials, even on open connections.
 
-    To replace a certificate without downtime, issue a new one, install it, and then revoke the --older ones.
+    To replace a certificate without downtime, issue a new one, install it, and then revoke the --older ones. Each
+    HTTP connection that still uses an older one gets one 401, and is closed.
     """
     import asyncio
 
@@ -181,6 +193,7 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
         raise click.UsageError("missing argument 'WHO'; write: raftcoord certs revoke client:NAME")
     wanted = [Principal.parse(each) for each in who]
     authority = load_authority(config)
+    client = _create_client(config)  # first, because this operator's certificate cannot be loaded once it is revoked
     counts = {str(each): authority.revoke(each, older=older) for each in wanted}
     theirs = ", ".join(each for each, count in counts.items() if count)
     none = ", ".join(each for each, count in counts.items() if not count)
@@ -190,7 +203,7 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     if count := sum(counts.values()):
         what = format_count(count, "certificate or token", "certificates and tokens")
         told.append(f"revoked {what} of {theirs}{_reload_local_nodes(config)}")
-    lacking = asyncio.run(_send_revocations(config, authority))
+    lacking = asyncio.run(_send_revocations(config, authority, client))
     told += [f"node {name} has not confirmed the revocations: {why}" for name, why in lacking.items()]
     told.append(
         f"When these nodes are reachable, run `raftcoord certs revoke --resend`. Or copy {REVOKED} and {TOKENS} from "
@@ -201,7 +214,17 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     output.print_result({"revoked": count, "lacking": list(lacking)}, "\n".join(told))
 
 
-async def _send_revocations(config: Config, authority: Authority) -> dict[str, str]:
+def _create_client(config: Config) -> AsyncClient | ConfigError:
+    """Return a client, or the error if its credentials are unusable. Renewal and revocation continue without one."""
+    from raftcoord.errors import ConfigError
+
+    try:
+        return connect_async(config, "certs")
+    except ConfigError as error:
+        return error
+
+
+async def _send_revocations(config: Config, authority: Authority, client: AsyncClient | ConfigError) -> dict[str, str]:
     """Exchange certificate revocations with the nodes.
 
     Return an error message for each node that did not confirm the revocations, keyed by node name. The result omits
@@ -214,11 +237,13 @@ async def _send_revocations(config: Config, authority: Authority) -> dict[str, s
     from raftcoord.storage.started import nodes_with_data
 
     try:
-        async with connect_async(config, "certs") as client:
+        if isinstance(client, ConfigError):
+            raise client
+        async with client:
             found = await revocations.compare(client, _certs_directory(config))
             authority.add_revoked(found.revoked)
             lacking = await revocations.send(client, found)
-    except ConfigError as error:  # this operator's certificate may be among the revoked ones
+    except ConfigError as error:
         lacking = {node.name: str(error) for node in load_members(config)}
     here = nodes_with_data(config) if config.data_dir.parent == _certs_directory(config).parent else []
     return {name: why for name, why in lacking.items() if name not in here}
@@ -229,14 +254,19 @@ async def _send_revocations(config: Config, authority: Authority) -> dict[str, s
 def show(config: Config, output: Output) -> int:
     """List certificates and tokens with their expiry.
 
+    A certificate whose file was moved or replaced is listed until it expires or is revoked, even after a rotation has
+    made it invalid. In JSON, these certificates are under 'other_certificates'.
+
     Exit code 2 if one cannot be used.
     """
     from raftcoord.storage.known_members import load_members
-    from raftcoord.tls.listing import list_credentials, list_remote_certificates
+    from raftcoord.tls.listing import list_credentials, list_other_certificates, list_remote_certificates
 
     rows = list_credentials(_certs_directory(config))
     rows += list_remote_certificates(_certs_directory(config), [node.name for node in load_members(config)])
-    output.print_result({"credentials": [row.to_json() for row in rows]}, lambda: _render_credentials(rows))
+    others = list_other_certificates(_certs_directory(config), rows)
+    value = {"credentials": [row.to_json() for row in rows], "other_certificates": [row.to_json() for row in others]}
+    output.print_result(value, lambda: _render_credentials(rows, others))
     return 2 if any(row.fault for row in rows) else 0
 
 
@@ -248,6 +278,8 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
 
     Each run performs the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
     (3) the old one is no longer trusted. After each step, copy the files to their machines.
+
+    Tokens stay valid. The command lists them, with the commands that replace them.
     """
     from raftcoord.processes.certificates import load_authority
     from raftcoord.storage.known_members import load_members
@@ -268,16 +300,40 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     invited = [
         node for node in load_members(config) if f"node.{node.name}.pem" not in [each.name for each in step.written]
     ]
-    what = _ROTATION_STEPS[step.number - 1]
-    files = "\n".join(f"  {path}" for path in step.written)
-    output.print_result(
-        {"step": step.number, "written": [str(path) for path in step.written]},
-        f"step {step.number} of 3: {what}\n"
-        f"{files}\n"
-        f"copy each file to the machine that uses it{_reload_local_nodes(config)}"
-        + "".join(f"\nnext: raftcoord node invite {node.name} --renew" for node in invited)
-        + ("" if step.number == 3 else "\nthen: raftcoord certs rotate"),
-    )
+    lines = [f"step {step.number} of 3: {_ROTATION_STEPS[step.number - 1]}"]
+    lines += [f"  {path}" for path in step.written]
+    lines.append(f"copy each file to the machine that uses it{_reload_local_nodes(config)}")
+    if step.number != 2:
+        lines.append(_describe_authorities_file(config))
+    lines += _describe_kept_tokens(config)
+    lines += [f"next: raftcoord node invite {node.name} --renew" for node in invited]
+    if step.number != 3:
+        lines.append("then: raftcoord certs rotate")
+    output.print_result({"step": step.number, "written": [str(path) for path in step.written]}, "\n".join(lines))
+
+
+def _describe_authorities_file(config: Config) -> str:
+    return f"Prometheus, browsers and other HTTP callers need the new {_certs_directory(config) / 'authorities.crt'}"
+
+
+def _describe_kept_tokens(config: Config) -> list[str]:
+    """Return lines that name the valid tokens and the commands that end them. Tokens do not depend on the authority."""
+    from raftcoord._internal.env import wall_ms
+    from raftcoord.errors import ConfigError
+    from raftcoord.tls.issued import read_unrevoked_tokens
+
+    try:
+        tokens = read_unrevoked_tokens(_certs_directory(config))
+    except ConfigError as error:
+        return [f"Tokens stay valid, and could not be listed: {error}"]
+    owners = [str(each.principal) for each in tokens if each.expires_s * 1000 > wall_ms()]
+    if not owners:
+        return []
+    return [
+        f"The tokens of {', '.join(owners)} stay valid. If they were in a directory that has leaked, replace them:",
+        f"  raftcoord certs issue --token {' '.join(owners)}",
+        "  raftcoord certs revoke --resend",
+    ]
 
 
 def _check_ready_to_rotate(config: Config, authority: Authority) -> list[str]:
@@ -335,7 +391,7 @@ def _certs_directory(config: Config) -> Path:
     return config.tls
 
 
-def _render_credentials(rows: list[CredentialsRow]) -> Group:
+def _render_credentials(rows: list[CredentialsRow], others: list[CredentialsRow]) -> Group:
     from rich.console import Group
 
     table = PrintedTable([Column("who"), Column("valid until"), Column("file"), Column("", wrap=True)])
@@ -348,4 +404,6 @@ def _render_credentials(rows: list[CredentialsRow]) -> Group:
             row.fault or ("expires soon" if row.is_renewal_due else ""),
             style=style,
         )
+    for row in others:
+        table.add(row.who, row.formatted_expiry, row.file, "valid, unless its authority was replaced")
     return Group(table)

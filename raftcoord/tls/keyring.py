@@ -14,11 +14,13 @@ their certificate.
 
 from __future__ import annotations
 
+import base64
 import logging
 import os
 import re
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -46,6 +48,8 @@ SECRET_FILES: Final = ("tls.crt", "tls.key", "ca.crt")
 """The files of a TLS Secret: the certificate with its intermediates, the key, and the trusted authorities."""
 
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n.*?\n-----END \1-----", re.DOTALL)
+_SECRET_TEXT: Final = re.compile(rf"-----BEGIN|\.(?:{'|'.join(role.value for role in Role)})\.[\w-]+\.[\w-]{{43}}")
+"""Matches PEM text or a token."""
 _OWN_AUTHORITY: Final = re.compile(r"raftcoord \S+ \d{4}-\d\d-\d\d [0-9a-f]{6}")
 """The names that authority.py gives to authorities. Any other authority is external."""
 _OVERDUE_SHARE: Final = 0.1
@@ -108,6 +112,7 @@ class Keyring:
     """
 
     def __init__(self, path: Path, *, warns: bool = True, lists: Path | None = None) -> None:
+        _reject_secret_as_path(path)
         self.path: Final = path
         is_secret = os.path.isdir(path)  # noqa: PTH112 - Path.is_dir can raise PermissionError
         self.files: Final = [path / name for name in SECRET_FILES] if is_secret else [path]
@@ -319,6 +324,19 @@ def _warn_if_node_expiring(node: VerifiedIdentity) -> None:
 
 
 # -- reading ------------------------------------------------------------------------------------------------------
+
+
+def _reject_secret_as_path(path: Path) -> None:
+    """Raise ConfigError if ``path`` is a key or a token, possibly in base64. Any later error would quote it."""
+    forms = [str(path)]
+    with suppress(ValueError):
+        forms.append(base64.b64decode(f"{path.name}==").decode("latin-1"))
+    is_secret = any(map(_SECRET_TEXT.search, forms))
+    if is_secret and not os.path.exists(path):  # noqa: PTH110 - Path.exists raises an error that quotes a long name
+        raise ConfigError(
+            f"{CREDENTIALS_ENV_VAR} or credentials= contains a key or a token instead of a path; save the credentials "
+            "in a file with mode 0600, and give the path of that file"
+        )
 
 
 def file_stamp(path: Path) -> tuple[int, ...] | None:

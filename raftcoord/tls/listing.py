@@ -23,6 +23,7 @@ class CredentialsRow(NamedTuple):
     file: str
     fault: str
     overdue_s: float = 0.0
+    id: str = ""
 
     @property
     def formatted_expiry(self) -> str:
@@ -70,15 +71,27 @@ def list_remote_certificates(directory: Path, nodes: Iterable[str]) -> list[Cred
     return [_row_from_entry(newest[each])._replace(file="(on its machine)") for each in absent if each in newest]
 
 
+def list_other_certificates(directory: Path, listed: Iterable[CredentialsRow]) -> list[CredentialsRow]:
+    """Return a row for each unexpired and unrevoked certificate that was issued here, and is not in ``listed``.
+
+    Such a certificate stays valid although its file was moved, deleted or replaced. The ``issued`` list does not name
+    the issuer, so the result includes the certificates of a replaced authority.
+    """
+    omitted = {row.id for row in listed}
+    omitted.update(each.id for each in issued.read(directory, issued.REVOKED))
+    rows = map(_row_from_entry, issued.read(directory, issued.ISSUED))
+    return [row._replace(file="(moved or replaced)") for row in rows if row.id not in omitted and not row.fault]
+
+
 def _row_from_file(path: Path) -> CredentialsRow:
     who = owner_of(path)
     try:
         held = Keyring(path, warns=False).held
     except ConfigError as error:
         return CredentialsRow(who, 0.0, path.name, str(error).removeprefix(f"{path} cannot be used: "))
-    return CredentialsRow(str(held.principal), held.expires_s, path.name, "", held.overdue_s)
+    return CredentialsRow(str(held.principal), held.expires_s, path.name, "", held.overdue_s, held.serial)
 
 
 def _row_from_entry(token: IssuedCredential) -> CredentialsRow:
     fault = "it has expired" if token.expires_s <= wall_ms() / 1000 else ""
-    return CredentialsRow(str(token.principal), float(token.expires_s), issued.TOKENS, fault)
+    return CredentialsRow(str(token.principal), float(token.expires_s), issued.TOKENS, fault, id=token.id)

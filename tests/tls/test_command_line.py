@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import time
@@ -221,3 +222,35 @@ def test_show_lists_symlinked_certificates(directory: Path) -> None:
     path = directory / "certs" / "node.n1.pem"
     path.symlink_to(path.rename(directory / "mounted"))
     assert "node:n1" in run("certs", "show").output
+
+
+def test_show_lists_moved_and_replaced_certificates_until_revoked(directory: Path) -> None:
+    def others() -> list[str]:
+        return [row["who"] for row in json.loads(run("certs", "show", "-o", "json").output)["other_certificates"]]
+
+    run("certs", "init")
+    run("certs", "issue", "client:moved", "client:renewed", "client:renewed")
+    for name in ("client.moved.pem", "node.n1.pem"):
+        (directory / "certs" / name).rename(directory / name)
+    assert "client:moved" in run("certs", "show").output
+    assert others() == ["client:moved", "client:renewed"]
+    issued.add_revoked(directory / "certs", issued.read(directory / "certs", issued.ISSUED)[-3:-1])
+    assert others() == []
+
+
+@pytest.mark.parametrize("uses_url", [False, True])
+def test_secret_given_as_path_is_not_printed(uses_url: bool, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run("certs", "init")
+    run("certs", "issue", "--token", "client:shop")
+    key = (directory / "certs" / "node.n1.pem").read_text()
+    token = (directory / "certs" / "client.shop.token").read_text()
+    if uses_url:
+        monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{Config.load('cluster.yaml').node('n1').client}")
+    secrets = [key, key.replace("\n", "\\n"), token, token.split()[0]]
+    secrets += [base64.b64encode(each.encode()).decode() for each in (key, token)]
+    for secret in secrets:
+        monkeypatch.setenv("RAFTCOORD_CREDENTIALS", secret)
+        for command in ("status", "doctor", "txn ls", "participant run --name till --db till.db"):
+            output = CliRunner().invoke(main, command.split(), catch_exceptions=False).output
+            assert "instead of a path" in " ".join(output.split()), command
+            assert not any(secret[at : at + 16] in output for at in range(len(secret) - 16)), command

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,6 +23,7 @@ from raftcoord.core.tables.version import KEPT_LOCKS_VERSION, SHARED_KEYS_VERSIO
 from raftcoord.errors import NO_LEDGER_ADVICE, ConfigError, RaftcoordError
 from raftcoord.node.main import NO_TLS_WARNING
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tls import issued
 from raftcoord.tls.keyring import is_renewal_due, node_renewal_advice
 from raftcoord.tls.session import EXTERNAL_ADVICE
 
@@ -328,14 +330,35 @@ def check_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False
 
 
 async def check_revocations(client: AsyncClient, directory: Path | None) -> list[Row]:
-    """Return a row for each node that accepts credentials which the authority or another node has revoked."""
+    """Return a row for each node that accepts credentials which the authority or another node has revoked.
+
+    If a list in ``directory`` is unusable, return a warning about it instead.
+    """
+    if directory is None:
+        return []
+    if unusable := list(_check_credential_lists(directory)):
+        return unusable
     try:
-        lacking = [] if directory is None else (await revocations.compare(client, directory)).lacking
+        lacking = (await revocations.compare(client, directory)).lacking
     except ConfigError as error:
         return [Row(CLUSTER, "revocations", Severity.NOTE, f"not checked: {error}")]
     fix = "run `raftcoord certs revoke --resend` in the directory of the authority"
     what = "the node still accepts revoked credentials"
     return [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in lacking]
+
+
+def _check_credential_lists(directory: Path) -> Iterator[Row]:
+    """Yield a warning for each list in ``directory`` that a node would refuse."""
+    if not os.access(directory, os.X_OK):  # it belongs to another user, who may be able to read the lists
+        return
+    has_node = any(directory.glob("node.*"))  # only nodes read the tokens
+    names = [issued.REVOKED, issued.TOKENS] if has_node else [issued.REVOKED]
+    for name in names:
+        try:
+            issued.read(directory, name)
+        except ConfigError as error:
+            what = f"the file `{name}` is unusable; a node with this file ignores new revocations and cannot restart"
+            yield Row(CLUSTER, "revocations", Severity.WARNING, what, str(error))
 
 
 def check_exposed_ports(config: Config) -> Iterator[Row]:
