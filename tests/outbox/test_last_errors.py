@@ -29,7 +29,7 @@ def test_error_is_stored_until_target_recovers(kind: str, request: pytest.Fixtur
         connection.commit()
         with relaying(url, target, bounds=SOON):
             first = until(lambda: last_errors.read(other)["orders"])
-            assert first.text == "it's down\\nat https://shop.example ".ljust(REASON_LENGTH_MAX - 4, "ä") + " ..."
+            assert first.text == "it's down\\nat https://*** ".ljust(REASON_LENGTH_MAX - 4, "ä") + " ..."
             target.refuses = lambda message: ""
             until(lambda: last_errors.read(other) == {})
 
