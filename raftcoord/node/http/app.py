@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import time
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -204,7 +203,7 @@ class _HttpHandlers:
         self._metrics = metrics
         self._cluster = cluster
         self._busy = 0
-        self._limited_log = RateLimitedLogger(log, time.monotonic)
+        self._limited_log = RateLimitedLogger(log, lambda: asyncio.get_running_loop().time())
         self._served = {each.operation.name: each for each in handlers.methods_for_role(Role.OPERATOR).values()}
         self._operations = {
             **{name: each.operation for name, each in self._served.items()},
