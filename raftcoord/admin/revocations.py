@@ -20,11 +20,13 @@ class Revocations(NamedTuple):
         revoked: The credentials that any node or this machine has revoked.
         lacking: The nodes whose lists are incomplete.
         silent: The error for each node that did not respond.
+        reload_errors: The error of each node that cannot use its new certificate or lists.
     """
 
     revoked: list[IssuedCredential]
     lacking: list[str]
     silent: dict[str, str]
+    reload_errors: dict[str, str]
 
 
 async def compare(client: AsyncClient, directory: Path) -> Revocations:
@@ -36,7 +38,8 @@ async def compare(client: AsyncClient, directory: Path) -> Revocations:
     current = {each for each in known if each.expires_s * 1000 > wall_ms()}
     lacking = [name for name, its in revoked.items() if current - its]
     silent = {name: str(each) for name, each in answers.items() if name not in lists}
-    return Revocations(sorted(current, key=str), lacking, silent)
+    reload_errors = {name: each["reload_error"] for name, each in lists.items() if each.get("reload_error")}
+    return Revocations(sorted(current, key=str), lacking, silent, reload_errors)
 
 
 async def send(client: AsyncClient, found: Revocations) -> dict[str, str]:

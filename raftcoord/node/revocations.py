@@ -20,7 +20,11 @@ class RevocationHandlers:
         self._trust = trust
 
     def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
-        answer({"revoked": [] if self._trust is None else [*map(str, self._trust.keyring.revoked.values())]})
+        if self._trust is None:
+            answer({"revoked": []})
+            return
+        keyring = self._trust.keyring
+        answer({"revoked": [*map(str, keyring.revoked.values())], "reload_error": keyring.last_error})
 
     def revoke(self, request: RevokeRequest, caller: Caller, answer: OnAnswer) -> None:
         if self._trust is None:

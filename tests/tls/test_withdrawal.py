@@ -158,3 +158,6 @@ def test_doctor_warns_about_unusable_lists(site: Site, monkeypatch: pytest.Monke
         (site.host / "certs" / name).chmod(0o644)
     found = [row.verdict for row in run_checks(site.config).rows if row.check == "revocations"]
     assert found == [Severity.WARNING] * 2
+    admin = Config.load(site.admin / "cluster.yaml")
+    [row] = until(lambda: [row for row in run_checks(admin).rows if row.check == "revocations"])
+    assert (row.subject, row.verdict) == ("node n1", Severity.WARNING)

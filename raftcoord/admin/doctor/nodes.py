@@ -339,12 +339,16 @@ async def check_revocations(client: AsyncClient, directory: Path | None) -> list
     if unusable := list(_check_credential_lists(directory)):
         return unusable
     try:
-        lacking = (await revocations.compare(client, directory)).lacking
+        found = await revocations.compare(client, directory)
     except ConfigError as error:
         return [Row(CLUSTER, "revocations", Severity.NOTE, f"not checked: {error}")]
     fix = "run `raftcoord certs revoke --resend` in the directory of the authority"
     what = "the node still accepts revoked credentials"
-    return [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in lacking]
+    rows = [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in found.lacking]
+    for name, error in found.reload_errors.items():
+        what = "the node cannot use its changed credential files, so it ignores new revocations"
+        rows.append(Row(f"node {name}", "revocations", Severity.WARNING, what, error))
+    return rows
 
 
 def _check_credential_lists(directory: Path) -> Iterator[Row]:
