@@ -137,7 +137,7 @@ def submit(
     runs at most once, but stays aborted after a failure. A line with neither runs again each time.
 
     \b
-    {"key": "order-4711", "created_ms": 1798761600000, "branches": {...}}
+    {"key": "order-4711", "created_ms": 1798761600000, "branches": {"bank": -10}}
 
     With --many the exit code is 0 if all transactions committed. Otherwise, the first code that applies is used: 4 if
     any is in doubt, 5 if any was not attempted or is unfinished, 2 if any was refused, and 3 if any was aborted.

@@ -119,7 +119,7 @@ def show(
     """
     has_key = key is not None or created_ms is not None
     if has_key == (txid is not None):
-        raise click.UsageError("specify either TXID, or --key and --created-ms")
+        raise click.UsageError("specify either --key and --created-ms, or a txid, as in: raftcoord txn show TXID")
     if txid is None:
         txid = _find_latest_attempt(key, created_ms, config, output)
     if all_nodes:

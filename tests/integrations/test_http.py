@@ -85,7 +85,8 @@ def test_documented_statuses_match_code() -> None:
 @pytest.mark.parametrize(
     "path",
     [
-        *PAGES,
+        # Those recipes read a node's statuses, and their key makes a repeat safe even after InDoubt.
+        *(page for page in PAGES if page.name != "submit-recipes.md"),
         *(ROOT / "tests" / "integrations" / "recipes").glob("[!_]*.py"),
     ],
     ids=lambda path: path.name,

@@ -386,14 +386,14 @@ async def test_waiting_transactions_are_explained_and_searchable() -> None:
         decided = []
         for number in range(3):
             decided.append(new_txid())
-            await world.post("decide", txid=str(decided[-1]), verdict="COMMIT", branches=["bank-a", f"b{number}"])
+            await world.post("decide", txid=str(decided[-1]), verdict="COMMIT", branches=["bank-a", f"x{number}"])
         waiting = (await world.http.get("/v1/waiting")).json()
         assert [row["txid"] for row in waiting["rows"]] == list(map(str, decided))
         first = waiting["branches"][0]
         assert (first["branch"], first["count"], first["txid"]) == ("bank-a", 3, str(decided[0]))
         assert "bank-a has not acknowledged" in first["why"]
         assert "Start it" in first["why"]
-        found = (await world.http.get("/v1/search", params={"text": "B1"})).json()
+        found = (await world.http.get("/v1/search", params={"text": "X1"})).json()
         assert [row["txid"] for row in found["rows"]] == [str(decided[1])]
         assert (found["looked"], found["all"]) == (3, True)
         assert (await world.http.get("/v1/search", params={"text": "x" * 256})).status_code == 400
