@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from raftcoord._internal.sanitize import may_contain_password
 from raftcoord_cli.errors import BROKEN, UNAVAILABLE, USAGE
 from raftcoord_cli.options import (
     CommandGroup,
@@ -39,6 +38,8 @@ def parse_participant_sources(
     ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]
 ) -> dict[str, ParticipantSource]:
     """Parse the values of --participant. Errors do not show a value, because it may contain a password."""
+    from raftcoord._internal.sanitize import may_contain_password
+
     found = {}
     for each in given:
         name, _, source = each.partition("=")

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord._internal.sanitize import may_contain_password
 from raftcoord_cli.options import Output, add_cwd_to_path, complete_resource_name, with_cluster, with_metrics
 from raftcoord_cli.outbox import (
     parse_header_options,
@@ -78,6 +77,7 @@ def worker(
     With --once, the exit code is 0 even if a job fails, and 5 if the database cannot be reached.
     """
     from raftcoord._internal import no_nodes
+    from raftcoord._internal.sanitize import may_contain_password
     from raftcoord.config import Config
     from raftcoord.errors import ConfigError
     from raftcoord.rpc.http_service import read_secret

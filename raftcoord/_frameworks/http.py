@@ -71,7 +71,7 @@ STATUSES: Final = (
         409,
         "",
         "the request was refused; nothing was changed",
-        "a participant voted no, so the same request will fail again",
+        "a participant voted no, so the same request will fail until the participant's data changes",
     ),
     Answered(
         InDoubt,
