@@ -124,6 +124,8 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
         if token or Principal(Role.NODE, node.name) in wanted:
             file = "tokens" if token else f"node.{node.name}.pem"
             told += f"\ncopy {_certs_directory(config) / file} into the certs folder of {node.name} on {node.peer.host}"
+    if token and other_members(config):
+        told += "\nEvery node that runs from another directory needs that file, even if it is not listed here"
     written = "\n".join(f"issued {path}" for path in issued)
     output.print_result(
         {"issued": [str(path) for path in issued]},
@@ -143,7 +145,7 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
     Run it in the directory of the authority. It needs no running node. Revoked certificates are not renewed. Nodes that
     joined with a token keep their keys, so the command prints an invitation command for each of them.
 
-    Tokens are not renewed. Replace one with 'certs issue --token', which revokes the old one.
+    Tokens are not renewed. Replace one with 'certs issue --token', and copy the file 'tokens' to every node.
     """
     import asyncio
 
@@ -190,7 +192,8 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     from raftcoord.tls.principals import Principal
 
     if not who and (older or not resend):
-        raise click.UsageError("missing argument 'WHO'; write: raftcoord certs revoke client:NAME")
+        option = "--older " if older else ""
+        raise click.UsageError(f"missing argument 'WHO'; write: raftcoord certs revoke {option}client:NAME")
     wanted = [Principal.parse(each) for each in who]
     authority = load_authority(config)
     client = _create_client(config)  # first, because this operator's certificate cannot be loaded once it is revoked
@@ -366,7 +369,7 @@ def _check_ready_to_rotate(config: Config, authority: Authority) -> list[str]:
 _ROTATION_STEPS: Final = (
     "these files now trust both the old and the new authority",
     "these certificates were reissued by the new authority",
-    "these files trust only the new authority; delete the old one",
+    "these files trust only the new authority",
 )
 
 
