@@ -94,7 +94,8 @@ def serve(
 
     If the participant's ``run`` raises an exception other than RaftcoordError, the exception propagates to the caller.
 
-    RAFTCOORD_LOG_FORMAT and RAFTCOORD_LOG_LEVEL apply unless the program has already configured logging.
+    RAFTCOORD_LOG_FORMAT and RAFTCOORD_LOG_LEVEL apply once the participant is created, unless the program has
+    configured logging by then.
 
     Args:
         participant: A Participant, or a function that creates one. While the database is unreachable, the error is
@@ -139,7 +140,6 @@ def run(
             f"participant {name} was not started, because this thread already runs an event loop. In a notebook or an "
             "async program, call raftcoord.participants.serve.serve_in_thread(participant, name, config) instead"
         )
-    _apply_log_variables(name)
     _run_with_restarts(participant, name, _resolve_clusters(name, config), on_ready, metrics)
 
 
@@ -284,6 +284,8 @@ def _run_with_restarts(
             raise LocalProtocolError(f"the function for participant {name} must return a Participant")
         if participant is not given:
             created.callback(call_in_new_loop, participant.close)
+        if stop is None:  # a participant in a thread leaves logging to its program
+            _apply_log_variables(name)  # any earlier, this would disable logging.basicConfig() in ``given``
         warn_of_unserved_clusters(participant, name, names)
         return split_by_cluster(participant, names)
 

@@ -33,10 +33,14 @@ def get_status(port: int, path: str) -> int:
         return connection.getresponse().status
 
 
-def while_serving(probe: Callable[[int], Any]) -> Any:
+def while_serving(probe: Callable[[int], Any], on_create: Callable[[], None] = lambda: None) -> Any:
     """Serve a participant whose nodes are down, and call ``probe`` with its metrics port."""
     config = write_local_config(Path.cwd())
     (port,) = find_free_ports(1)
+
+    def create() -> SqliteParticipant:
+        on_create()
+        return SqliteParticipant(Path("bank.db"))
 
     def probe_and_stop() -> Any:
         try:
@@ -47,7 +51,7 @@ def while_serving(probe: Callable[[int], Any]) -> Any:
 
     with ThreadPoolExecutor(1) as pool:
         result = pool.submit(probe_and_stop)
-        serve(lambda: SqliteParticipant(Path("bank.db")), "bank", config, metrics=Address("127.0.0.1", port))
+        serve(create, "bank", config, metrics=Address("127.0.0.1", port))
         return result.result()
 
 
@@ -63,6 +67,20 @@ def log_a_line(variables: dict[str, str], own_format: str) -> str:
             logging.basicConfig(format=own_format)
         while_serving(lambda port: logging.getLogger("raftcoord.participants").warning("sample"))
     return next((line.split()[0] for line in log.getvalue().splitlines() if "sample" in line), "")
+
+
+def configure_logging_in_factory() -> bool:
+    os.environ["RAFTCOORD_LOG_LEVEL"] = "warning"
+    log = io.StringIO()
+    while_serving(
+        lambda port: logging.getLogger("app").info("sample"),
+        on_create=lambda: logging.basicConfig(stream=log, level=logging.INFO),
+    )
+    return "sample" in log.getvalue()
+
+
+def test_factory_can_configure_logging(pair: Pair) -> None:
+    pair.same(configure_logging_in_factory, result=True)
 
 
 def test_only_ready_fails_without_nodes(pair: Pair) -> None:
