@@ -233,7 +233,8 @@ def replace(name: str, who: str, identity: str | None, yes: bool, why: str, conf
 def forget(name: str, who: str, yes: bool, why: str, config: Config, output: Output) -> None:
     """Forget participant NAME, which no longer exists. Its name can then be reused.
 
-    The command first warns if the participant has not finished all its committed transactions.
+    The command first warns if the participant has not finished all its committed transactions, or if another name has
+    the same state.
     """
     with connect(config, "participant") as client:
         _warn_of_open_commits(client, name)
@@ -247,6 +248,7 @@ def _warn_of_open_commits(client: Client, name: str) -> None:
 
     try:
         count = _count_open_commits(client, name)
+        aliases = _list_aliases(client, name)
     except RaftcoordError as error:
         click.echo(f"warning: the open commits of participant {name} could not be checked: {error}", err=True)
         return
@@ -257,6 +259,20 @@ def _warn_of_open_commits(client: Client, name: str) -> None:
             "participant that serves this data under another name cancels the committed branches",
             err=True,
         )
+    if aliases:
+        click.echo(
+            f"warning: participant {name} has the same state as {', '.join(aliases)}. Once the name is forgotten, its "
+            "committed branches that are still prepared are cancelled, including closed ones and those in a restored "
+            f"backup. First serve it as {name} until `raftcoord doctor --audit --participant {name}=URL` lists no "
+            "branch, and take a new backup",
+            err=True,
+        )
+
+
+def _list_aliases(client: Client, name: str) -> list[str]:
+    identities = {row.name: row.identity for row in client.admin.participants()}
+    own = identities.pop(name, "")
+    return [other for other, identity in identities.items() if own and identity == own]
 
 
 def _count_open_commits(client: Client, name: str) -> int:

@@ -592,7 +592,11 @@ def _txids_waiting_for(client: Client, branch: str) -> list[TxId]:
 @click.argument("txid")
 @click.argument("outcome", type=click.Choice(("committed", "aborted")))
 @click.option(
-    "--branch", "branches", multiple=True, metavar="NAME", help="A branch that is still prepared. Repeatable."
+    "--branch",
+    "branches",
+    multiple=True,
+    metavar="NAME",
+    help="A branch that is still prepared, or a participant that has committed. Repeatable.",
 )
 @click.option(
     "--without", multiple=True, metavar="NAME", help="A service whose branch is not part of the commit. Repeatable."

@@ -91,6 +91,11 @@ _NO_WORKER_ADVICE: Final = (
     "In Django, run manage.py raftcoord_worker, or send the restarted site a request. Otherwise run:",
     "raftcoord worker MODULE",
 )
+_RECOVERED_ADVICE: Final = (
+    "The transaction predates a recovery of the cluster, so its decision may be lost.",
+    "Run the audit with every participant. If it does not list the transaction, use `raftcoord txn why`. To audit:",
+    "raftcoord doctor --audit --participant {branch}=URL",
+)
 _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
     (WorkKind.BRANCHES, True): (
         "The participant keeps trying.",
@@ -119,8 +124,11 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
 }
 
 
-def describe_overdue_work(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
-    """Return the problem, its cause, the recommended action, and the command to run."""
+def describe_overdue_work(branch: str, work: OverdueWork, lost_until_ms: int) -> tuple[str, str, str, str]:
+    """Return the problem, its cause, the recommended action, and the command to run.
+
+    ``lost_until_ms`` is the time before which a recovery may have lost decisions, or 0.
+    """
     age = format_duration(work.age_ms)
     error = f" Last error: {work.last_error.rstrip('.')}." if work.last_error else ""
     if work.kind == WorkKind.UNKNOWN and work.items:
@@ -141,6 +149,9 @@ def describe_overdue_work(branch: str, work: OverdueWork) -> tuple[str, str, str
         f"{number} {one if is_one else many} {rest.format(**words)}; {'it' if is_one else 'the oldest'} is {age} old."
     )
     advice = _ADVICE[work.kind, work.is_served]
+    may_be_lost = bool(work.txid) and work.txid < f"{lost_until_ms:012x}"  # a txid begins with its time
+    if work.kind == WorkKind.BRANCHES and work.is_served and may_be_lost:
+        advice = _RECOVERED_ADVICE
     why, todo, run = _SLOW_JOB_ADVICE if advice is _FAILING_JOB_ADVICE and not error else advice
     if work.name == OTHERS:
         words["name"] = "TOPIC"

@@ -155,7 +155,7 @@ def find_problems(statuses: Mapping[str, Any]) -> list[Problem]:
         *_find_database_problems(resources, received),
         *_find_participant_problems({name: its for name, its in received.items() if name not in resources}),
         *_find_disconnected_participants(statuses, answering),
-        *_find_overdue_work(received),
+        *_find_overdue_work(received, max(status.get("lost_until_ms", 0) for status in answering)),
     ]
 
 
@@ -254,7 +254,7 @@ def _find_participant_problems(received: Mapping[str, list[ReceivedReport]]) -> 
             )
 
 
-def _find_overdue_work(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
+def _find_overdue_work(received: Mapping[str, list[ReceivedReport]], lost_until_ms: int) -> Iterator[Problem]:
     """Yield problems for overdue work. If several processes report the same work, the greatest age wins."""
     for branch, its in sorted(received.items()):
         found = [
@@ -262,11 +262,11 @@ def _find_overdue_work(received: Mapping[str, list[ReceivedReport]]) -> Iterator
         ]
         oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
         for _, work in sorted(oldest.items()):
-            yield make_work_problem(branch, work)
+            yield make_work_problem(branch, work, lost_until_ms)
 
 
-def make_work_problem(branch: str, work: OverdueWork) -> Problem:
-    return Problem(WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work), work)
+def make_work_problem(branch: str, work: OverdueWork, lost_until_ms: int = 0) -> Problem:
+    return Problem(WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work, lost_until_ms), work)
 
 
 def _find_disconnected_participants(statuses: Mapping[str, Any], answering: Sequence[NodeStatus]) -> Iterator[Problem]:

@@ -198,7 +198,7 @@ def status_for_caller(branch: str | None, known: TxnStatus, txid: TxId, applied:
         return known
     outcome = status_for_branch(known, txid, branch, applied)
     is_left_out = known.state is State.COMMITTED and outcome.state is State.ABORTED
-    if is_left_out and (owner := _find_unfinished_alias(txid, branch, applied)):
+    if is_left_out and (owner := _find_alias(txid, branch, applied)):
         # COMMITTED would be wrong for a copy of the state, which has the same identity but its own branches.
         # Participants of every release keep a FORGOTTEN branch prepared, and log the reason.
         reason = f"it committed for participant {owner}, which has the same state; serve it as {owner} to finish it"
@@ -206,13 +206,13 @@ def status_for_caller(branch: str | None, known: TxnStatus, txid: TxId, applied:
     return outcome
 
 
-def _find_unfinished_alias(txid: TxId, branch: str, applied: AppliedState) -> str:
-    """Return an unfinished branch of ``txid`` that has the same identity as ``branch``, as after a rename, or ""."""
+def _find_alias(txid: TxId, branch: str, applied: AppliedState) -> str:
+    """Return a branch of ``txid`` that has the same identity as ``branch``, as after a rename, or ""."""
     bindings = applied.ledger.participants
     decision = applied.ledger.decision(txid)
     if decision is None or branch not in bindings:
         return ""
-    for name in (*decision.outstanding, *(closing.branch for closing in decision.closed)):
+    for name in decision.branches:  # a restored backup can make an acknowledged branch prepared again
         if name in bindings and bindings[name].identity == bindings[branch].identity:
             return name
     return ""

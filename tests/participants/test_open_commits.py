@@ -7,18 +7,22 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import make_dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import TxId
+from raftcoord import TxId, limits
 from raftcoord.api.problems import Problem, ProblemKind, find_problems
 from raftcoord.databases import drivers
 from raftcoord.databases.session import execute
 from raftcoord.participants import in_doubt, interface, managed
 from raftcoord_cli.main import main
+from tests.admin.doctor.wallets import read_rows, run_transaction
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
+from tests.operations import manual
 from tests.participants.transfers import Bank, Transfers, query, transfers
 from tests.support.paths import ROOT
 from tests.support.until import until
@@ -49,6 +53,10 @@ def run(site: Transfers, command: str, *, succeeds: bool = True) -> str:
 def absence(site: Transfers) -> Problem:
     problems = find_problems({"n1": site.client.admin.node_info()})
     return next(each for each in problems if each.kind is ProblemKind.NOT_CONNECTED)
+
+
+def has_prepared_branch(site: Transfers) -> bool:
+    return "prepared" in query(site.url, "SELECT state FROM raftcoord_branches")
 
 
 def finish_by_hand(site: Transfers, txid: TxId, kind: str) -> None:
@@ -162,3 +170,74 @@ def test_forget_with_open_commit_warns_and_succeeds(site: Transfers) -> None:
     site.is_broken = False
     site.serve("bank-b")
     assert site.audit() == [-10, 10]
+
+
+def test_renamed_participant_keeps_restored_commit(site: Transfers, caplog: pytest.LogCaptureFixture) -> None:
+    site.pay()
+    (prepared,) = read_rows(site.url, "raftcoord_branches")
+    site.is_broken = False
+    assert site.audit() == [-10, 10]
+    site.stop("bank-b")
+    run_transaction(site.url, "DELETE FROM bookings", f"REPLACE INTO raftcoord_branches VALUES {prepared!r}")
+    site.serve("credits")
+    until(lambda: "serve it as bank-b" in caplog.text or not has_prepared_branch(site))
+    site.serve("bank-b")
+    until(lambda: not has_prepared_branch(site))
+    assert site.audit() == [-10, 10]
+
+
+def test_forget_warns_of_another_name_for_the_same_state(site: Transfers) -> None:
+    txid = site.pay()
+    site.stop("bank-b")
+    site.is_broken = False
+    site.serve("credits")
+    run(site, f"raftcoord txn close bank-b {txid} --as ann --why renamed -y")
+    assert "same state as credits" in run(site, "raftcoord participant forget bank-b --as ann", succeeds=False)
+    audit = f"raftcoord doctor --audit --participant bank-b={site.url}"
+    assert str(txid) in run(site, audit, succeeds=False)
+    site.serve("bank-b")
+    until(lambda: not has_prepared_branch(site))
+    run(site, audit)
+    assert site.audit() == [-10, 10]
+
+
+def test_overdue_branch_from_before_recovery_leads_to_audit(site: Transfers, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "OVERDUE_MS", 0)
+    txid = site.pay()
+
+    def list_overdue(lost_until_ms: int) -> list[str]:
+        status = {**site.client.admin.node_info(), "lost_until_ms": lost_until_ms}
+        return [problem.text for problem in find_problems({"n1": status}) if "KeyError" in problem.text]
+
+    assert HEADING in until(lambda: list_overdue(txid.ms))[0]
+    (text,) = until(lambda: list_overdue(txid.ms + 1))
+    assert "raftcoord doctor --audit --participant bank-b=URL" in text
+    assert HEADING not in text
+
+
+def test_retirement_begins_with_audit() -> None:
+    commands = re.findall(r"^raftcoord .*", manual.section("deploy-participants.md", "Retire a participant"), re.M)
+    assert commands[0].startswith("raftcoord doctor --audit --participant")
+
+
+def test_advice_for_renamed_field_confirms_prepared_amount(tmp_path: Path) -> None:
+    advice = manual.section("deploy-participants.md", "Change a payload")
+    assert "`transfer.amount or transfer.cents`" in advice
+    (list_prepared,) = re.findall(r"`(SELECT [^`]+)`", advice)
+
+    class Before(Bank):
+        payload = make_dataclass("Transfer", [("cents", int)])
+
+    class After(Bank):
+        payload = make_dataclass("Transfer", [("cents", int, 0), ("amount", int, 0)])
+
+        def confirm(self, connection: Any, transfer: Any) -> None:
+            super().confirm(connection, transfer.amount or transfer.cents)
+
+    url = f"sqlite:///{tmp_path}/b.db"
+    with closing(Before("bank-b", url)) as before:
+        before.prepare(txid := TxId.new(), {"cents": 10})
+    assert query(url, list_prepared) == [str(txid)]
+    with closing(After("bank-b", url)) as after:
+        after.commit(txid)
+    assert query(url, "SELECT amount FROM bookings") == [10]

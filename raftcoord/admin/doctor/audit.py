@@ -32,6 +32,7 @@ from raftcoord.api import operations
 from raftcoord.api.answers import ParticipantRow, Row
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
+from raftcoord.core.tables.damages import SETTLED_REASON
 from raftcoord.databases.programs import BranchStatus
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, RaftcoordError
@@ -65,6 +66,10 @@ _FORGOTTEN_ADVICE: Final = (
     "finish the branch first. In one database transaction, change its state in raftcoord_branches from 'prepared' to "
     "'committed', and make the changes of confirm() only if that updated a row"
 )
+_LOST_UNDO_ADVICE: Final = (
+    "if this is a RemoteStep whose database was restored, check the provider for a call with this txid, and undo it "
+    "manually. The step acknowledges the abort without calling undo(). For any other participant, just start it"
+)
 
 
 class AuditFinding(NamedTuple):
@@ -74,7 +79,7 @@ class AuditFinding(NamedTuple):
         shown: The branch's state in the database.
         ledger: The decision in the ledger.
         fix: Advice for the operator.
-        lost: True if there is no contradiction, but the decision may be lost and an operator must record one.
+        lost: True if there is no contradiction, but the decision or an undo may be lost, so an operator must act.
     """
 
     txid: TxId
@@ -231,6 +236,8 @@ class Audit:
             for txid in committed:
                 known.pop(txid, None)
             self._check_missing_commits(reader, known)
+            if isinstance(reader, ParticipantReader):
+                self._check_lost_undos(reader, known)
             before = reached
 
     # -- committed in the database --------------------------------------------------------------------------------
@@ -249,7 +256,7 @@ class Audit:
                 self._report_contradiction(txid, name, "committed", row["state"].name, fix)
             elif (
                 name in row["branches"] or row["reason"]
-            ):  # an operator who records a COMMIT names only the open branches
+            ):  # an operator who records a COMMIT may name only the open branches
                 self._report.agree += 1
             elif isinstance(reader, ParticipantReader) and self._may_list_other_name(row, name):
                 self._report.unknown += 1
@@ -277,7 +284,7 @@ class Audit:
 
     def _check_missing_commits(self, reader: BranchReader, rows: Mapping[TxId, Row]) -> None:
         name = reader.name
-        due = {txid: row for txid, row in rows.items() if row["state"] is State.COMMITTED and _must_commit(row, name)}
+        due = {txid: row for txid, row in rows.items() if _must_commit(row, reader)}
         if not due:
             return
         statuses = dict(reader.read_statuses(due))
@@ -301,6 +308,9 @@ class Audit:
                     # The marker was deleted after the transaction finished. A restored ledger or a lagging node can
                     # still list the transaction.
                     self._report.unknown += 1
+                case BranchStatus.PREPARED if _find_close_reason(row, name) is not None:
+                    fix = f"unless its changes were made manually, serve the participant as {name} to commit the branch"
+                    self._report_contradiction(txid, name, "prepared", "COMMITTED, and closed by an operator", fix)
                 case BranchStatus.PREPARED if not is_open:
                     shown, fix = "prepared", f"{_COMMIT_ADVICE} while the ledger still has the outcome"
                     self._report_contradiction(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
@@ -321,6 +331,11 @@ class Audit:
 
     def _format_participant_repair(self, reader: ParticipantReader, row: Row) -> str:
         fix = f"{_PARTICIPANT_REPAIR_ADVICE}: {reader.format_repair_sql(row['txid'])}"
+        if _find_close_reason(row, reader.name) is not None:
+            return (
+                "an operator closed this branch. If its changes were already made, here or elsewhere, run only the "
+                f"SQL. Otherwise, {fix}"
+            )
         binding = self._participants.get(reader.name)
         if binding is not None and row["at_ms"] < binding.at_ms:
             return (
@@ -333,6 +348,20 @@ class Audit:
         """Return the highest horizon that any node reports. Records before it may have been deleted."""
         statuses = self._client.nodes().values()
         return max((node_status["horizon_ms"] for node_status in statuses if isinstance(node_status, dict)), default=0)
+
+    # -- aborted by the ledger --------------------------------------------------------------------------------------
+
+    def _check_lost_undos(self, reader: ParticipantReader, rows: Mapping[TxId, Row]) -> None:
+        """Report open aborts that the participant has no row for. A RemoteStep needs that row to undo its call."""
+        name = reader.name
+        due = [txid for txid, row in rows.items() if row["state"] is State.ABORTED and name in row["outstanding"]]
+        unrecorded = reader.select_unrecorded(due)
+        if not unrecorded:
+            return
+        time.sleep(_REREAD_DELAY_S)  # a running participant may be about to record the abort
+        for txid in reader.select_unrecorded(unrecorded):
+            self._report.lost += 1
+            self._on_finding(AuditFinding(txid, name, "no record", "ABORTED", _LOST_UNDO_ADVICE, lost=True))
 
     # -- lost decisions -------------------------------------------------------------------------------------------
 
@@ -383,7 +412,11 @@ class Audit:
         committed = evidence.committed
         outcome = "committed" if committed else "aborted"
         unproven = [name for name in names if committed and name in self._services]
-        options = "".join(f" --branch {name}" for name in names if name not in unproven)
+        branches = [name for name in names if name not in unproven]
+        # A later audit can detect a participant's lost commit only if the decision lists that participant.
+        participants = {reader.name for reader in self._readers if not isinstance(reader, ResourceReader)}
+        branches += [name for name in committed if name in participants]
+        options = "".join(f" --branch {name}" for name in branches)
         fix = f"raftcoord txn record {txid} {outcome}{options} --as NAME --why TEXT"
         if unproven:
             fix = (
@@ -413,6 +446,17 @@ class Audit:
         self._on_finding(AuditFinding(txid, name, shown, ledger, fix))
 
 
-def _must_commit(row: Row, name: str) -> bool:
-    """Return whether the ledger row lists branch ``name``, and no operator has closed that branch."""
-    return name in row["branches"] and all(closing["branch"] != name for closing in row.get("closed", ()))
+def _must_commit(row: Row, reader: BranchReader) -> bool:
+    """Return whether the ledger row requires a record of the commit in ``reader``'s database."""
+    if row["state"] is not State.COMMITTED or reader.name not in row["branches"]:
+        return False
+    reason = _find_close_reason(row, reader.name)
+    if isinstance(reader, ParticipantReader):
+        # Acknowledged damage was repaired, whereas `txn close` only stops the wait for the branch.
+        return reason != SETTLED_REASON
+    return reason is None
+
+
+def _find_close_reason(row: Row, name: str) -> str | None:
+    """Return why an operator closed branch ``name``, or None if it is not closed."""
+    return next((closed["why"] for closed in row.get("closed", ()) if closed["branch"] == name), None)

@@ -80,7 +80,9 @@ class ParticipantReader:
         if not names:
             raise ConfigError(
                 f"{self._database.shown()} does not have the state of participant {self.name!r} for cluster {cluster}; "
-                "pass the name that `raftcoord participant ls` shows, and the URL that this participant uses"
+                "pass the name that `raftcoord participant ls` shows, and the URL that this participant uses. If the "
+                "database was restored from a backup that predates this name, as after a rename, start the participant "
+                f"on it, run `raftcoord participant replace {self.name}`, and repeat the audit with both names"
             )
         # The first cluster may also have a row NAME@CLUSTER, but its branches are under the plain name.
         found = min(names, key=lambda name: "@" in name)
@@ -106,6 +108,11 @@ class ParticipantReader:
     def has_aborted(self, txid: TxId) -> bool:
         """Return whether the participant has recorded an abort of its branch."""
         return self._read_states([txid])[txid] is BranchState.ABORTED
+
+    def select_unrecorded(self, txids: Sequence[TxId]) -> list[TxId]:
+        """Return the transactions in ``txids`` for which the participant has no row."""
+        states = self._read_states(txids)
+        return [txid for txid in txids if states[txid] in (BranchState.UNKNOWN, BranchState.EXPIRED)]
 
     def _read_states(self, txids: Sequence[TxId]) -> dict[TxId, BranchState]:
         states: dict[TxId, BranchState] = {}

@@ -7,19 +7,20 @@ import re
 import shlex
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcoord import COMMIT, Client, TxId
+from raftcoord import ABORT, COMMIT, Client, TxId
 from raftcoord._internal.env import wall_ms
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord_cli.main import main
 from tests.admin.doctor.wallets import Wallet, dump, new_database, pay_sql, read_rows, run_transaction
+from tests.operations.manual import section
 from tests.support.until import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it runs a real node and two participants")]
@@ -128,6 +129,7 @@ def test_advice_after_database_restore_pays_each_transfer_once(site: Site) -> No
 @pytest.mark.parametrize("command", ["restore", "recover"])
 def test_advice_after_lost_decisions_splits_no_transfer(site: Site, command: str, tmp_path: Path) -> None:
     data = site.config.node("n1").data_dir
+    backup = dump(site.urls["bank-a"])
     site.stop_banks()
     site.cluster.stop("n1")
     site.run("backup", str(tmp_path / "ledger"))
@@ -166,6 +168,10 @@ def test_advice_after_lost_decisions_splits_no_transfer(site: Site, command: str
     site.start_banks()
     site.check_money("kept", "half", "told")
 
+    site.stop_banks()
+    run_transaction(site.urls["bank-a"], *backup)
+    assert {site.orders[each["txid"]] for each in site.audit(6)} == {"half", "told"}
+
 
 def test_commits_under_former_name_are_not_reported(site: Site) -> None:
     site.stop_banks()
@@ -185,3 +191,87 @@ def test_participant_configured_as_resource_is_read_as_participant(site: Site) -
     site.run("resource", "init", "bank-b")
     site.pay("intact")
     assert "2 branches agree" in site.run("doctor", "--audit").stdout
+
+
+def test_open_abort_without_row_is_listed_until_participant_starts(site: Site) -> None:
+    site.stop_banks()
+    backup = dump(site.urls["bank-b"])
+    txid = site.prepare("aborted")
+    with site.client() as client:
+        client.decide(txid, ABORT, list(site.urls))
+        assert site.audit() == []
+        run_transaction(site.urls["bank-b"], *backup)
+        (found,) = site.audit(2)
+        assert (found["txid"], found["branch"]) == (str(txid), "bank-b")
+        assert "check the provider" in found["fix"]
+        site.start_banks()
+        until(lambda: not client.transactions("open"))
+    site.check_money("kept")
+
+
+def test_closed_commits_are_listed_until_repaired(site: Site) -> None:
+    url = site.urls["bank-b"]
+    site.stop_banks()
+    prepared = site.prepare("prepared")
+    backup = dump(url)
+    with site.client() as client:
+        for txid in (prepared, site.prepare("lost")):
+            client.decide(txid, COMMIT, list(site.urls))
+        until(lambda: not client.node_info()["participants"])
+    site.run("txn", "close", "bank-b", "--all", "--why", "database lost", "-y")
+    run_transaction(url, *backup)
+
+    fixes = {site.orders[each["txid"]]: each["fix"] for each in site.audit(6)}
+    assert "serve the participant as bank-b" in fixes["prepared"]
+    run_transaction(url, fixes["lost"].partition("first run: ")[2], pay_sql("lost"))
+    site.start_banks()
+    site.check_money("kept", "prepared", "lost")
+
+
+def test_repaired_damage_is_not_listed_again(site: Site) -> None:
+    assert "backup.md#restore-a-participants-database" in section("troubleshoot.md", "Damage")
+    url = site.urls["bank-b"]
+    site.stop_banks()
+    backup = dump(url)
+    acknowledged, audited = map(site.prepare, ("acknowledged", "audited"))
+    run_transaction(url, *backup)
+    with site.client() as client:
+        for txid in (acknowledged, audited):
+            client.decide(txid, COMMIT, list(site.urls))
+        site.start_banks()
+        until(lambda: client.admin.damages().total == 2)
+
+    run_transaction(url, pay_sql("acknowledged"))
+    site.run("txn", "acknowledge", str(acknowledged), "bank-b", "-y")
+    (found,) = site.audit(6)
+    run_transaction(url, found["fix"].partition("first run: ")[2], pay_sql("audited"))
+    site.check_money("kept", "acknowledged", "audited")
+
+
+def test_advice_for_backup_from_before_rename_pays_each_transfer_once(site: Site) -> None:
+    url = site.urls["bank-b"]
+    site.stop_banks()
+    prepared = site.prepare("prepared")
+    backup = dump(url)
+    with site.client() as client, ExitStack() as renamed:
+        client.decide(prepared, COMMIT, list(site.urls))
+        site.start_banks()
+        renamed.callback(serve_in_thread(Wallet("bank-c", url), "bank-c", site.config))
+        until(lambda: "bank-c" in client.node_info()["participants"])
+        assert client.submit({"bank-a": "lost", "bank-c": "lost"}, timeout=60)
+        until(lambda: not client.transactions("open"))
+        renamed.close()
+        site.stop_banks()
+        until(lambda: not client.node_info()["participants"])
+        run_transaction(url, *backup)
+
+        audit = ("doctor", "--audit", *site.options, f"--participant=bank-c={url}")
+        (replace,) = re.findall(r"`raftcoord (participant replace [^`]+)`", site.run(*audit, code=6).output)
+        renamed.callback(serve_in_thread(Wallet("bank-c", url), "bank-c", site.config))
+        until(lambda: any(row.refused for row in client.participants()))
+        site.run(*replace.split(), "-y")
+    (sql,) = re.findall(r"first run: (.*)", site.run(*audit, code=6).stdout)
+    run_transaction(url, sql, pay_sql("lost"))
+    site.start_banks()
+    site.check_money("kept", "prepared", "lost")
+    site.run(*audit)
