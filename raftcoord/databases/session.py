@@ -167,6 +167,8 @@ class DriverSession(BaseSession):
     """A warning for each URL option that was ignored."""
     expires_after_s = math.inf
     """The idle time after which the server ends this session, if ``expire_when_idle`` has set one (s)."""
+    sends_commit_alone = False
+    """Whether COMMIT takes its own round trip, even with ``at_once``."""
     is_read_only = False
     """Whether the server has rejected a write as read-only, for example after a failover."""
 
@@ -198,6 +200,13 @@ class DriverSession(BaseSession):
         """Return whether the connection goes through a pooler, which may switch sessions between transactions."""
         return False
 
+    def combine_statements(self) -> None:
+        """Set ``at_once``, if that depends on the server and a probe succeeds. Raises ConnectionLost."""
+
+    def can_defer(self) -> bool:
+        """Return whether a statement of the open transaction can wait for the next one, and share its round trip."""
+        return self.at_once
+
     def limit_silence(self, limit_ms: int) -> None:
         """Make the server end this session after its host has been unreachable for ``limit_ms``, if it can."""
 
@@ -206,6 +215,11 @@ class DriverSession(BaseSession):
 
         This also ends a healthy session, so the caller must be able to reconnect.
         """
+
+    def defer_expiry(self, work_ms: int) -> list[str]:
+        """Like ``expire_when_idle``, but may return its statement instead. The caller must send it after BEGIN."""
+        self.expire_when_idle(work_ms)
+        return []
 
     def stop_expiring(self) -> None:
         """Undo ``expire_when_idle``."""

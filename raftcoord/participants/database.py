@@ -23,14 +23,13 @@ from typing import Any, ClassVar, Final
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
-from raftcoord.core.participant import Action, BranchState
+from raftcoord.core.participant import Action, BranchState, state_without_record
 from raftcoord.databases.failures import transient_cause
 from raftcoord.databases.programs import ConnectionLost, SqlError
-from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.session import DriverSession
 from raftcoord.errors import RaftcoordError, StorageError
 from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Replies
-from raftcoord.participants.durable import commit_durably
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -42,6 +41,7 @@ from raftcoord.participants.interface import (
     Request,
     failure_of,
 )
+from raftcoord.participants.local_transaction import SAVEPOINT, LocalTransaction
 from raftcoord.participants.managed import (
     GROUP_COMMIT_S,
     ManagedParticipant,
@@ -57,7 +57,6 @@ from raftcoord.participants.records import (
     Records,
     StateRecord,
     ThreadSessions,
-    prepare_begin,
     statement_timeout,
     write_schema,
 )
@@ -68,7 +67,6 @@ from raftcoord.types import TxId, Vote, VoteKind, validate_cluster_id
 __all__ = ["DatabaseParticipant", "VoteNo"]
 
 _log: Final = logging.getLogger("raftcoord.participants")
-_SAVEPOINT: Final = "SAVEPOINT raftcoord_branch"
 _READ_AHEAD_MAX: Final = 32
 """The maximum number of branches that one query reads."""
 _GROUP_PAUSE_S: Final = 10.0
@@ -225,23 +223,17 @@ class DatabaseBacked(ManagedParticipant):
 
     def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
         """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed."""
-        replies: Replies = []
-        until = 0.0
-        for request, state, text in self._begin_and_read(session, batch):
-            until = until or monotonic() + GROUP_COMMIT_S  # BEGIN may have waited for a lock
-            try:
-                if isinstance(request, Prepare):
-                    replies.append((request, self._handle_prepare(session, request, state, text)))
-                else:
-                    replies.append((request, self._handle_outcome(session, request, state, text)))
-            except Exception as error:
-                if len(batch) == 1 or isinstance(error, TransactionEnded) or self._is_transient(session, error):
-                    raise
-                raise TransactionEnded(request, failure_of(self, request, error)) from None
-            if monotonic() >= until:
-                break
+        local = LocalTransaction(session, max(map(self._time_limit_s, batch)), self._ended_by)
+        first = batch[0]
+        replies: Replies
+        if len(batch) > 1 or not session.database.statements.own.writes_without_lookup:
+            replies = self._look_up_and_serve(local, batch)
+        elif isinstance(first, Prepare):
+            replies = [(first, self._handle_lone_prepare(local, first))]
+        else:
+            replies = [(first, self._handle_lone_outcome(local, first))]
         self._last_group_size = len(replies)
-        commit_durably(session, max(self._time_limit_s(request) for request, _ in replies))
+        local.commit(max(self._time_limit_s(request) for request, _ in replies))
         for request, reply in replies:
             if isinstance(reply, Vote) and reply.kind is VoteKind.YES:
                 self._prepared_cache.add(request.txid)
@@ -249,48 +241,110 @@ class DatabaseBacked(ManagedParticipant):
                 self._prepared_cache.discard(request.txid)
         return replies
 
-    def _begin_and_read(
-        self, session: DriverSession, batch: Sequence[Request]
-    ) -> Iterator[tuple[Request, BranchState, str]]:
-        """Begin a transaction, and yield each request with its branch's state and stored text.
+    def _look_up_and_serve(self, local: LocalTransaction, batch: Sequence[Request]) -> Replies:
+        replies: Replies = []
+        until = 0.0
+        for request, state, text in self._read_branches(local, batch):
+            until = until or monotonic() + GROUP_COMMIT_S  # BEGIN may have waited for a lock
+            try:
+                if isinstance(request, Prepare):
+                    replies.append((request, self._handle_prepare(local, request, state, text)))
+                else:
+                    replies.append((request, self._handle_outcome(local, request, state, text)))
+            except Exception as error:
+                if len(batch) == 1 or isinstance(error, TransactionEnded) or self._is_transient(local.session, error):
+                    raise
+                raise TransactionEnded(request, failure_of(self, request, error)) from None
+            if monotonic() >= until:
+                break
+        return replies
 
-        Another instance may change a row after it was read. The request's write then raises _ConcurrentChange.
+    def _read_branches(
+        self, local: LocalTransaction, batch: Sequence[Request]
+    ) -> Iterator[tuple[Request, BranchState, str]]:
+        """Yield each request with its branch's state and stored text.
+
+        Another instance may change a row after it was read. The request's write then fails with a transient error.
         """
-        begin = [prepare_begin(session, max(map(self._time_limit_s, batch)))]
         found: dict[TxId, tuple[BranchState, str]] = {}
         for at, request in enumerate(batch):
             if request.txid not in found:  # each row is used once, so a second request for a txid reads it again
                 count = min(max(at, self._last_group_size) + 1, _READ_AHEAD_MAX)  # slow functions end a group early
                 txids = [each.txid for each in batch[at : at + count]]
-                found = self._records.find_all(session, txids, clock_ms(), self._retention_ms, [] if at else begin)
+                with local.round_trip() as ahead:
+                    found = self._records.find_all(local.session, txids, clock_ms(), self._retention_ms, ahead)
             yield request, *found.pop(request.txid)
+
+    # -- a lone request, whose write is sent with BEGIN -----------------------------------------------------------
+
+    def _handle_lone_prepare(self, local: LocalTransaction, request: Prepare) -> Vote:
+        """Insert the branch's row at once. Look it up only if the prepare is late, repeated or invalid."""
+        txid = request.txid
+        now_ms = clock_ms()
+        is_expired = state_without_record(txid, b"", now_ms, self._retention_ms) is BranchState.EXPIRED
+        if is_expired or request.deadline_ms <= now_ms or txid in self._prepared_cache:
+            return self._handle_prepare(local, request, *self._read_branch(local, request))
+        try:
+            stored, payload = self._new_branch(request)
+        except Exception as error:  # the payload may have been valid for an earlier request, whose vote counts
+            vote = self._repeat_vote(local, request, *self._read_branch(local, request))
+            return self._vote_after_error(local.session, error) if vote is None else vote
+        with local.round_trip(SAVEPOINT) as ahead:
+            is_new = self._records.add_if_new(local.session, txid, now_ms, stored.text, ahead)
+        if not is_new:
+            return self._handle_prepare(local, request, *self._read_branch(local, request))
+        return self._run_and_vote(local, request, stored, payload)
+
+    def _handle_lone_outcome(self, local: LocalTransaction, request: Commit | Abort) -> Reply:
+        """End the branch at once. Look it up only if it is not prepared."""
+        _, after = outcome_transition(request, BranchState.PREPARED)
+        with local.round_trip(SAVEPOINT) as ahead:
+            text = self._records.end_and_read(local.session, request.txid, after, clock_ms(), ahead)
+        if text is None:
+            return self._handle_outcome(local, request, *self._read_branch(local, request))
+        self._apply_outcome(local.session, request, StoredBranch.parse(text))
+        local.release(request)
+        return None
+
+    def _read_branch(self, local: LocalTransaction, request: Request) -> tuple[BranchState, str]:
+        ((_, state, text),) = self._read_branches(local, [request])
+        return state, text
 
     # -- one branch, inside a transaction -------------------------------------------------------------------------
 
-    def _handle_prepare(self, session: DriverSession, request: Prepare, state: BranchState, text: str) -> Vote:
-        txid, now_ms = request.txid, clock_ms()
-        if (vote := vote_from_record(request, state, text)) is not None:
-            if vote.kind is VoteKind.YES:
-                self._touch_branch(session, txid, state)
+    def _handle_prepare(self, local: LocalTransaction, request: Prepare, state: BranchState, text: str) -> Vote:
+        now_ms = clock_ms()
+        if (vote := self._repeat_vote(local, request, state, text)) is not None:
             return vote
         try:
             stored, payload = self._new_branch(request)
         except Exception as error:
-            return self._vote_after_error(session, error)
+            return self._vote_after_error(local.session, error)
         if request.deadline_ms <= now_ms:
             return votes.late_vote()
-        self._insert_branch(session, txid, BranchState.PREPARED, stored.text, ahead=[_SAVEPOINT])
+        with local.round_trip(SAVEPOINT) as ahead:
+            self._records.add(local.session, request.txid, BranchState.PREPARED, clock_ms(), stored.text, ahead)
+        return self._run_and_vote(local, request, stored, payload)
+
+    def _repeat_vote(self, local: LocalTransaction, request: Prepare, state: BranchState, text: str) -> Vote | None:
+        """Return the vote that follows from the branch's record, or None if the branch is new."""
+        vote = vote_from_record(request, state, text)
+        if vote is not None and vote.kind is VoteKind.YES:
+            self._touch_branch(local, request.txid, state)
+        return vote
+
+    def _run_and_vote(self, local: LocalTransaction, request: Prepare, stored: StoredBranch, payload: Any) -> Vote:
+        """Run the work of a branch whose row was just inserted, and end its savepoint."""
         try:
-            returned = self._run_branch_work(session, request, payload)
+            returned = self._run_branch_work(local.session, request, payload)
             if returned is not None:
                 stored = self._with_result(stored, returned)
         except Exception as error:
-            vote = self._vote_after_error(session, error)
-            self._end_savepoint(session, request, "ROLLBACK TO")
+            vote = self._vote_after_error(local.session, error)
+            local.roll_back(request)
             return vote
-        if stored.result:
-            self._records.store_result(session, txid, stored.text)
-        self._end_savepoint(session, request, "RELEASE")
+        writes = [self._records.store_result_sql(request.txid, stored.text)] if stored.result else []
+        local.release(request, writes)
         return Vote.yes(stored.plain_result())
 
     def _vote_after_error(self, session: DriverSession, error: Exception) -> Vote:
@@ -304,50 +358,42 @@ class DatabaseBacked(ManagedParticipant):
             return votes.refusal_vote(error, self._name)
         return votes.failure_vote(self._functions[Prepare], self._name, error)
 
-    def _handle_outcome(self, session: DriverSession, request: Commit | Abort, state: BranchState, text: str) -> Reply:
+    def _handle_outcome(self, local: LocalTransaction, request: Commit | Abort, state: BranchState, text: str) -> Reply:
         try:
             action, after = outcome_transition(request, state)
         except (NotPrepared, AlreadyCommitted) as error:
             return error
         match action:
             case Action.TOMBSTONE:
-                self._insert_branch(session, request.txid, after)
+                with local.round_trip() as ahead:
+                    self._records.add(local.session, request.txid, after, clock_ms(), "", ahead)
             case Action.DONE:
-                self._touch_branch(session, request.txid, state)
+                self._touch_branch(local, request.txid, state)
             case Action.COMMIT | Action.UNDO:
-                if not self._records.end(session, request.txid, after, clock_ms(), ahead=[_SAVEPOINT]):
-                    raise _ConcurrentChange
-                self._apply_outcome(session, request, StoredBranch.parse(text))
-                self._end_savepoint(session, request, "RELEASE")
+                with local.round_trip(SAVEPOINT) as ahead:
+                    if not self._records.end(local.session, request.txid, after, clock_ms(), ahead=ahead):
+                        raise _ConcurrentChange
+                self._apply_outcome(local.session, request, StoredBranch.parse(text))
+                local.release(request)
         return None
 
-    def _end_savepoint(self, session: DriverSession, request: Request, command: str) -> None:
-        """End the savepoint around the user's function. It is missing if the function has committed or rolled back."""
-        try:
-            execute(session, f"{command} {_SAVEPOINT}")
-        except SqlError as error:
-            why = (
-                f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
-                f"continued after an error ({error}): remove commit, rollback and `with connection:` from the "
-                "function, and do not catch database errors"
-            )
-            raise TransactionEnded(request, ParticipantFailed(why)) from None
+    def _ended_by(self, request: Request, error: SqlError) -> TransactionEnded:
+        """Return the exception for a function whose savepoint cannot be ended."""
+        why = (
+            f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
+            f"continued after an error ({error}): remove commit, rollback and `with connection:` from the "
+            "function, and do not catch database errors"
+        )
+        return TransactionEnded(request, ParticipantFailed(why))
 
-    def _touch_branch(self, session: DriverSession, txid: TxId, state: BranchState) -> None:
+    def _touch_branch(self, local: LocalTransaction, txid: TxId, state: BranchState) -> None:
         """Rewrite the branch's row, so that the next commit waits for the standby.
 
         This is needed before a reply is repeated, because the original commit may not have been replicated.
         """
-        if not self._records.touch(session, txid, state):
-            raise _ConcurrentChange
-
-    def _insert_branch(
-        self, session: DriverSession, txid: TxId, state: BranchState, text: str = "", ahead: Sequence[str] = ()
-    ) -> None:
-        try:
-            self._records.add(session, txid, state, clock_ms(), text, ahead)
-        except SqlError as error:
-            raise _ConcurrentChange(str(error)) from None
+        with local.round_trip() as ahead:
+            if not self._records.touch(local.session, txid, state, ahead):
+                raise _ConcurrentChange
 
     def _is_transient(self, session: DriverSession, error: Exception) -> bool:
         """Return whether a retry may succeed."""

@@ -10,7 +10,7 @@ it also has all earlier commits.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -19,8 +19,8 @@ from raftcoord.databases.session import DriverSession, execute
 from raftcoord.participants.records import STATEMENT_TIMEOUT_S, CommitUnconfirmed, statement_timeout
 
 
-def commit_durably(session: DriverSession, seconds: float) -> None:
-    """Commit the transaction, and wait for a synchronous standby to confirm the commit.
+def commit_durably(session: DriverSession, seconds: float, ahead: Sequence[str] = ()) -> None:
+    """Run the SQL in ``ahead``, commit the transaction, and wait for a synchronous standby to confirm the commit.
 
     The timeout is ``seconds``, but at least STATEMENT_TIMEOUT_S. The transaction must have written something, because
     the database does not wait for the standby otherwise.
@@ -30,10 +30,10 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
     try:
         with statement_timeout(session, max(seconds, STATEMENT_TIMEOUT_S)):
             if not (settings := session.database.statements.own.commit_settings):
-                execute(session, "COMMIT")
+                execute(session, *ahead, "COMMIT")
                 return
             with _capture_warnings(session.connection) as warnings:
-                execute(session, *settings, "COMMIT")
+                execute(session, *ahead, *settings, "COMMIT")
     except ConnectionLost as error:
         raise CommitUnconfirmed(str(error)) from None
     # The cancellation warning has no specific code, so any warning causes a retry. A warning from a deferred trigger

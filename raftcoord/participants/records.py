@@ -107,15 +107,15 @@ def _local_settings(session: DriverSession) -> list[str]:
     return [sql.format(ms=_LOCK_WAIT_MS)] if sql else []
 
 
-def prepare_begin(session: DriverSession, limit_s: float = 0.0) -> str:
+def prepare_begin(session: DriverSession, limit_s: float = 0.0) -> list[str]:
     """Prepare the session for a transaction with the participant's lock timeout, and return the SQL that begins it.
 
     The server ends it if the participant goes silent, but allows ``limit_s`` for each call of the user's functions.
     """
     work_ms = round(min((limit_s + _SERVER_MARGIN_S) * 1000, limits.SERVER_TIMEOUT_MS_MAX))
-    session.expire_when_idle(work_ms)
+    expiry = session.defer_expiry(work_ms)
     settings = [*_local_settings(session), *session.transaction_limits_sql(work_ms)]
-    return "; ".join([session.database.statements.own.begin, *settings])
+    return ["; ".join([session.database.statements.own.begin, *settings]), *expiry]
 
 
 def write(session: DriverSession, *statements: str) -> None:
@@ -200,7 +200,7 @@ class ThreadSessions:
         if session is not None:
             self._discard_session(session)
         try:
-            session = drivers.connect(self._url)
+            session = self._connect()
             session.answer_s = STATEMENT_TIMEOUT_S
             statements = session.database.statements
             if not _local_settings(session):
@@ -213,6 +213,15 @@ class ThreadSessions:
         self.trouble = ""
         self._local.session = session
         self._open.append(session)
+        return session
+
+    def _connect(self) -> DriverSession:
+        session = drivers.connect(self._url)
+        try:
+            session.combine_statements()
+        except ConnectionLost:  # a proxy or an old driver may fail on the probe, instead of returning an error
+            session.close()
+            return drivers.connect(self._url)
         return session
 
     def retry(self, work: Callable[[DriverSession], _T], delays_s: Sequence[float] = RETRY_DELAYS_S) -> _T:
@@ -378,19 +387,33 @@ class Records:
         values = f"'{self._name}', '{txid}', '{state.value}', {now_ms}, '{payload}'"
         execute(session, *ahead, f"INSERT INTO raftcoord_branches VALUES ({values})")
 
+    def add_if_new(self, session: DriverSession, txid: TxId, now_ms: int, payload: str, ahead: Sequence[str]) -> bool:
+        """Like ``add``, for a prepared branch that was not looked up. Returns False if it has or may have had a row."""
+        row = f"SELECT participant, '{txid}', 'prepared', {now_ms}, '{payload}' FROM raftcoord_participants"
+        is_new = f"forgotten < '{txid}' COLLATE \"C\" AND {self._payload_sql(txid)} IS NULL"
+        sql = f"INSERT INTO raftcoord_branches {row} WHERE {self._filter} AND {is_new}"
+        return execute(session, *ahead, sql).touched == 1
+
+    def _payload_sql(self, txid: TxId) -> str:
+        """Return a subquery for the branch's text before the statement. Like ``find_all``, it uses the primary key."""
+        which = f"participant = (SELECT '{self._name}') AND txid BETWEEN '{txid}' AND '{txid}'"
+        return f"(SELECT payload FROM raftcoord_branches WHERE {which} ORDER BY txid LIMIT 1)"
+
     def store_result(self, session: DriverSession, txid: TxId, text: str) -> bool:
         """Replace a prepared branch's stored payload and result. Returns False if it is no longer prepared."""
+        return execute(session, self.store_result_sql(txid, text)).touched == 1
+
+    def store_result_sql(self, txid: TxId, text: str) -> str:
+        """Return the statement that ``store_result`` sends."""
         # Increment at_ms, because MariaDB does not count unchanged rows. Another instance may have stored the same
         # result.
         change = f"UPDATE raftcoord_branches SET payload = '{text}', at_ms = at_ms + 1"
-        return (
-            execute(session, f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'prepared'").touched == 1
-        )
+        return f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'prepared'"
 
-    def touch(self, session: DriverSession, txid: TxId, state: BranchState) -> bool:
+    def touch(self, session: DriverSession, txid: TxId, state: BranchState, ahead: Sequence[str]) -> bool:
         """Rewrite a branch's row, so that the commit waits for the standby. Returns False if it is not in ``state``."""
         which = f"{self._filter} AND txid = '{txid}' AND state = '{state.value}'"
-        return execute(session, f"UPDATE raftcoord_branches SET at_ms = at_ms + 1 WHERE {which}").touched == 1
+        return execute(session, *ahead, f"UPDATE raftcoord_branches SET at_ms = at_ms + 1 WHERE {which}").touched == 1
 
     def reopen(self, session: DriverSession, txid: TxId, text: str) -> None:
         """Mark an aborted branch as prepared again, so that it is undone once more.
@@ -413,11 +436,22 @@ class Records:
 
         If ``text`` is given, the stored payload and result must still equal it.
         """
-        change = f"UPDATE raftcoord_branches SET state = '{state.value}', at_ms = {now_ms}, payload = ''"
-        which = f"{self._filter} AND txid = '{txid}' AND state = 'prepared'"
+        sql = self._end_sql(txid, state, now_ms)
         if text is not None:
-            which += f" AND payload = '{text}'"
-        return execute(session, *ahead, f"{change} WHERE {which}").touched == 1
+            sql += f" AND payload = '{text}'"
+        return execute(session, *ahead, sql).touched == 1
+
+    def end_and_read(
+        self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, ahead: Sequence[str]
+    ) -> str | None:
+        """Like ``end``, for a branch that was not looked up. Returns its stored text, or None if it is not prepared."""
+        sql = f"{self._end_sql(txid, state, now_ms)} RETURNING {self._payload_sql(txid)}"
+        rows = execute(session, *ahead, sql, reads=True).rows
+        return rows[0][0] if rows else None
+
+    def _end_sql(self, txid: TxId, state: BranchState, now_ms: int) -> str:
+        change = f"UPDATE raftcoord_branches SET state = '{state.value}', at_ms = {now_ms}, payload = ''"
+        return f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'prepared'"
 
     def list_prepared(self, session: DriverSession) -> set[TxId]:
         """Return the txids of all prepared branches."""

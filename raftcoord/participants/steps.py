@@ -256,7 +256,7 @@ class RemoteStep(_Step):
         """Call ``change`` in a new local transaction, commit durably, and return the result."""
 
         def work(session: DriverSession) -> _T:
-            execute(session, prepare_begin(session))
+            execute(session, *prepare_begin(session))
             result = change(session)
             left_s = ((self._current_call.deadline_ms or 0) - wall_ms()) / 1000
             commit_durably(session, max(left_s, self.outcome_timeout))

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from multiprocessing import get_context
 from multiprocessing.managers import BaseManager
 from types import SimpleNamespace
@@ -19,6 +19,8 @@ class Proxy:
 
     def __init__(self, upstream: int) -> None:
         self.upstream = upstream
+        self.on_request: Callable[[bytes], bytes] = lambda chunk: chunk
+        """Receives each chunk that a client sends, and returns what to forward."""
         self._sockets: list[socket.socket] = []
         self._silenced: frozenset[socket.socket] = frozenset()
         self._silent = threading.Event()
@@ -51,13 +53,14 @@ class Proxy:
                 far = socket.create_connection(("127.0.0.1", self.upstream))
                 self._sockets += [near, far]
                 for source, sink in ((near, far), (far, near)):
-                    threading.Thread(target=self._forward, args=(source, sink), daemon=True).start()
+                    sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    threading.Thread(target=self._forward, args=(source, sink, sink is far), daemon=True).start()
 
-    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, is_request: bool) -> None:
         with contextlib.suppress(OSError):
             while chunk := source.recv(65536):
                 if not self._silent.is_set() and sink not in self._silenced:
-                    sink.sendall(chunk)
+                    sink.sendall(self.on_request(chunk) if is_request else chunk)
             if not self._silent.is_set() and sink not in self._silenced:
                 sink.shutdown(socket.SHUT_WR)
 

@@ -4,9 +4,10 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -19,6 +20,7 @@ from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare, Request
 from raftcoord.participants.records import Records
 from raftcoord.types import TxId, Vote, VoteKind
+from tests.databases.proxy import Proxy
 from tests.participants import seat_participant
 from tests.participants.seat_participant import Speaking, rows
 
@@ -32,11 +34,12 @@ class Counter(DatabaseParticipant):
 
     after_next_reserve: Callable[[], object] | None = None
     declines_errors = False
+    result: dict[str, int] | None = None
 
     def count(self, connection: Any, column: str, row: int) -> None:
         Speaking(connection).execute(f"UPDATE calls SET {column} = {column} + 1 WHERE id = {row}")
 
-    def reserve(self, connection: Any, row: int) -> None:
+    def reserve(self, connection: Any, row: int) -> dict[str, int] | None:
         if not row:
             raise VoteNo("no such row")
         try:
@@ -48,6 +51,7 @@ class Counter(DatabaseParticipant):
         action, self.after_next_reserve = self.after_next_reserve, None
         if action:
             action()
+        return self.result
 
     def confirm(self, connection: Any, row: int) -> None:
         self.count(connection, "confirmed", row)
@@ -176,13 +180,130 @@ def test_deadlock_between_groups_pauses_them(
     assert list(map(count_commits, instances)) == [1, 1]
 
 
+@on_servers
+def test_stored_result_does_not_hide_the_commit_of_another_instance(url: str, instances: list[Counter]) -> None:
+    one, two = instances
+    shared = prepare(2)
+    serve(two, shared)
+    one.result = {"seat": 1}  # its UPDATE shares a round trip with the commit's
+    one.after_next_reserve = lambda: serve(two, Commit(shared.txid))
+    assert serve(one, prepare(1), Commit(shared.txid)) == [YES, None]
+    assert calls(url) == [(1, 0, 0), (1, 1, 0)]
+
+
+@pytest.mark.parametrize("kind", ["mariadb"])
+def test_rows_written_by_a_trigger_do_not_count(url: str, instances: list[Counter]) -> None:
+    run_sql(
+        url,
+        "CREATE TABLE changes (txid CHAR(32))",
+        "CREATE TRIGGER audit AFTER UPDATE ON raftcoord_branches FOR EACH ROW INSERT INTO changes VALUES (NEW.txid)",
+    )
+    commit_branches(instances[0], 2)
+
+
+@contextmanager
+def behind_proxy(url: str, on_request: Callable[[bytes], bytes]) -> Iterator[Counter]:
+    port = urlsplit(url).port
+    assert port is not None
+    with closing(Proxy(port)) as proxy:
+        proxy.on_request = on_request
+        with closing(Counter("counter", url.replace(f":{port}/", f":{proxy.port}/"))) as participant:
+            yield participant
+
+
+def commit_branches(participant: Counter, count: int) -> None:
+    group = [prepare(1) for _ in range(count)]
+    assert serve(participant, *group) == [YES] * count
+    assert serve(participant, *[Commit(each.txid) for each in group]) == [None] * count
+
+
+@pytest.mark.parametrize(
+    ("kind", "size", "expected"),
+    [
+        ("postgresql", 1, 6),
+        ("postgresql", 20, 84),
+        ("mariadb", 1, 14),
+        ("mariadb", 20, 90),
+        ("mysql", 1, 18),
+        ("mysql", 20, 170),
+    ],
+)
+def test_round_trips_on_the_wire(kind: str, url: str, instances: list[Counter], size: int, expected: int) -> None:
+    trips: list[bytes] = []
+
+    def record(chunk: bytes) -> bytes:
+        trips.append(chunk)
+        return chunk
+
+    with behind_proxy(url, record) as participant:
+        for _ in range(7):  # psycopg prepares the functions' statements in an extra round trip
+            commit_branches(participant, size)
+        for result in [None] if kind == "mysql" else [None, {"seat": 1}]:
+            participant.result = result
+            trips.clear()
+            commit_branches(participant, size)
+            assert len(trips) == expected
+    if kind == "mariadb":  # SQL proxies need plain statements; five bytes are the packet's header
+        assert [each[5:] for each in trips if each[5:] in (b"BEGIN", b"COMMIT")] == [b"BEGIN", b"COMMIT"] * 2
+
+
+@pytest.mark.parametrize("kind", ["mariadb"])
+@pytest.mark.parametrize("instead", [b"REFUSED", b"KILL CONNECTION_ID()"])
+def test_refused_compound_statements_are_sent_separately(url: str, instances: list[Counter], instead: bytes) -> None:
+    refused: list[bytes] = []
+
+    def refuse(chunk: bytes) -> bytes:
+        if b"BEGIN NOT ATOMIC" not in chunk:
+            return chunk
+        refused.append(chunk)
+        return (chunk[:5] + instead).ljust(len(chunk))
+
+    with behind_proxy(url, refuse) as participant:
+        commit_branches(participant, 1)
+        commit_branches(participant, 3)
+    assert len(refused) == 1
+    assert calls(url) == [(4, 4, 0), (0, 0, 0)]
+
+
+@on_servers
+@pytest.mark.parametrize("following", ["late prepare", "unknown abort", "repeated prepare", "commit"])
+def test_ended_transaction_is_not_blamed_on_the_following_request(
+    url: str, instances: list[Counter], following: str
+) -> None:
+    one, _ = instances
+    faulty = prepare(1)
+    earlier = prepare(2)
+    serve(one, earlier)
+    requests: dict[str, Request] = {
+        "late prepare": Prepare(TxId.new(), 2, wall_ms() - 1),
+        "unknown abort": Abort(TxId.new()),
+        "repeated prepare": earlier,
+        "commit": Commit(earlier.txid),
+    }
+    one.after_next_reserve = lambda: execute(one._sessions.get_session(), "ROLLBACK AND CHAIN")
+    replies = one.run([faulty, requests[following]])
+    assert [request for request, reply in replies if isinstance(reply, Exception)] == [faulty]
+    assert calls(url) == [(0, 0, 0), (1, int(following == "commit"), 0)]
+
+
 @pytest.mark.parametrize("kind", ["postgresql"])
-def test_request_in_a_group_costs_two_round_trips(instances: list[Counter], sent: list[str]) -> None:
-    group = [prepare(1) for _ in range(20)]
-    serve(instances[0], *group)
-    sent.clear()
-    serve(instances[0], *[Commit(each.txid) for each in group])
-    assert len(sent) == 2 * len(group) + 2
+def test_lone_prepare_keeps_its_vote_if_its_payload_has_become_invalid(instances: list[Counter]) -> None:
+    def refuse(payload: object) -> None:
+        raise VoteNo("the offer has expired")
+
+    one, two = instances
+    two._read = refuse
+    request = prepare(1)
+    assert serve(one, request) == [YES]
+    assert serve(two, request) == [YES]
+    assert serve(two, prepare(1)) == [NO]
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
+def test_lone_prepare_of_a_deleted_branch_is_refused(url: str, instances: list[Counter]) -> None:
+    request = prepare(1)
+    run_sql(url, f"UPDATE raftcoord_participants SET forgotten = '{request.txid}'")
+    assert serve(instances[0], request) == [NO]
 
 
 @pytest.mark.parametrize("kind", ["sqlite"])

@@ -32,7 +32,7 @@ def test_session_from_login_function_has_tcp_limits(driver: Made, bank: Bank, mo
         patched.setattr(logins, "fetch", lambda _: driver[1](bank))
         with closing(drivers.connect(bank.url)) as session:
             assert query(session.connection, SETTINGS) == ["25000", "10", "5", "0"]
-            execute(session, records.prepare_begin(session, 60))
+            execute(session, *records.prepare_begin(session, 60))
             assert query(session.connection, SETTINGS) == ["62000", "10", "5", "62s"]
 
 
@@ -60,7 +60,7 @@ def test_server_rolls_back_silent_participant(driver: Made, bank: Bank, monkeypa
     monkeypatch.setattr(records, "_SERVER_MARGIN_S", 0)
     bank.sql(bank.other.database.statements.lock_wait(20_000))
     with short_limits, closing(drivers.connect(bank.url)) as session:
-        execute(session, records.prepare_begin(session, 1))
+        execute(session, *records.prepare_begin(session, 1))
         execute(session, SPEND)
         bank.sql(SPEND)
     assert bank.balance() == 99

@@ -64,6 +64,12 @@ _SET_REPEATABLE_READ: Final = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABL
 """The isolation level for raftcoord's own connections. READ UNCOMMITTED would expose uncommitted markers."""
 _DISCONNECT_CODES: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1927, 3169, 4031)
 """The server closed the connection: too many connections, shutdown, aborted, packet errors, killed, timed out."""
+_WRITES: Final = ("INSERT ", "UPDATE ")
+_COMBINABLE: Final = (*_WRITES, "SELECT ", "SET ", "SAVEPOINT ", "RELEASE ")
+"""The kinds of raftcoord's own statements that can be part of a compound statement.
+
+BEGIN and COMMIT stay plain, because SQL proxies follow transactions by reading them.
+"""
 
 
 def _translate_error(error: BaseException, code: object, server: str) -> SqlError | ConnectionLost:
@@ -136,6 +142,9 @@ class _MariaDbBase(BaseSession):
 class _MariaDbSyncSession(_MariaDbBase, DriverSession):
     """The base class for synchronous MariaDB and MySQL sessions."""
 
+    sends_commit_alone = True
+    _accepts_wait_timeout = False
+
     @classmethod
     def supports_option(cls, name: str, value: str) -> bool:
         return name in SUPPORTED_OPTIONS or (name, value.lower()) == ("charset", CHARSET)
@@ -173,26 +182,43 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
         super().take_over()
         self.execute(Statement(_SET_REPEATABLE_READ))
 
+    def combine_statements(self) -> None:
+        if self.dialect is DATABASE.dialect:  # MySQL has compound statements only in stored programs
+            with contextlib.suppress(SqlError), statement_timeout(self, self.answer_s):  # a proxy may refuse them
+                self.at_once = self._execute_compound(["DO 0", "SELECT 1"], reads=True).rows == [(1,)]
+
     def expire_when_idle(self, work_ms: int = 0) -> None:
         try:
-            limit_s = min(math.ceil(max(work_ms, limits.SESSION_IDLE_MS) / 1000), self._wait_timeout_s_max)
+            limit_s = self._idle_limit_s(work_ms)
             if limit_s not in (0, self.expires_after_s):
-                self._replace_wait_timeout(limit_s)
+                execute(self, self._replace_wait_timeout_sql(limit_s))
                 self.expires_after_s = limit_s
+                self._accepts_wait_timeout = True
         except SqlError:
             if self.expires_after_s < math.inf:  # the earlier limit may be too short for this work
                 raise
             self._wait_timeout_s_max = 0
 
+    def defer_expiry(self, work_ms: int) -> list[str]:
+        if not (self.at_once and self._accepts_wait_timeout):  # a refusal would fail the caller's statement too
+            return super().defer_expiry(work_ms)
+        limit_s = self._idle_limit_s(work_ms)
+        sql = self._replace_wait_timeout_sql(limit_s)
+        self.expires_after_s = limit_s
+        return [sql]
+
     def stop_expiring(self) -> None:
         if self.expires_after_s < math.inf:
-            self._replace_wait_timeout(self._wait_timeout_s_max)
+            execute(self, self._replace_wait_timeout_sql(self._wait_timeout_s_max))
             self.expires_after_s = math.inf
 
-    def _replace_wait_timeout(self, limit_s: int) -> None:
-        """Set wait_timeout, unless the user has changed it."""
+    def _idle_limit_s(self, work_ms: int) -> int:
+        return min(math.ceil(max(work_ms, limits.SESSION_IDLE_MS) / 1000), self._wait_timeout_s_max)
+
+    def _replace_wait_timeout_sql(self, limit_s: int) -> str:
+        """Return the statement that sets wait_timeout, unless the user has changed it."""
         own, expected = "@@session.wait_timeout", min(self.expires_after_s, self._wait_timeout_s_max)
-        execute(self, f"SET {own} = CAST(IF({own} = {expected}, {limit_s}, {own}) AS UNSIGNED)")
+        return f"SET {own} = CAST(IF({own} = {expected}, {limit_s}, {own}) AS UNSIGNED)"
 
     @cached_property
     def _wait_timeout_s_max(self) -> int:
@@ -227,6 +253,8 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
 
     def execute(self, statement: Statement) -> Result:
         self._queried = self._queried or statement.outside
+        if self.at_once and statement.ahead:
+            return self._execute_combined(statement)
         try:
             if statement.ends or self.branch is NO_BRANCH:
                 return self._execute(statement)
@@ -234,6 +262,32 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
                 return self._execute(statement)
         except Exception as error:
             raise _translate_error(error, self._error_code(error), self._title) from error
+
+    def _execute_combined(self, statement: Statement) -> Result:
+        """Send the leading statements separately, until the rest can share a round trip."""
+        parts = [*statement.ahead, statement.sql]
+        while len(parts) > 1:
+            if all(sql.startswith(_COMBINABLE) for sql in parts):
+                return self._execute_compound(parts, reads=statement.reads)
+            self.execute(Statement(parts.pop(0)))
+        return self.execute(statement._replace(ahead=()))
+
+    def _execute_compound(self, parts: list[str], *, reads: bool) -> Result:
+        """Run ``parts`` until one fails, and return the result of the last. Only that one may return rows."""
+        # The server reports the sum of all row counts, so an earlier write would hide an UPDATE that found no row.
+        needs_count = not reads and any(sql.startswith(_WRITES) for sql in parts[:-1])
+        if needs_count:
+            parts = [*parts, "SELECT ROW_COUNT()"]
+        try:
+            with contextlib.closing(self._new_cursor()) as cursor:
+                cursor.execute(f"BEGIN NOT ATOMIC {'; '.join(parts)}; END")
+                if not (reads or needs_count):
+                    return Result([], None, cursor.rowcount)
+                rows = [tuple(row) for row in cursor.fetchall()]
+                cursor.nextset()  # the status of the compound statement
+        except Exception as error:
+            raise _translate_error(error, self._error_code(error), self._title) from error
+        return Result(rows, None, len(rows)) if reads else Result([], None, int(rows[0][0]))
 
     def _execute(self, statement: Statement) -> Result:
         cursor = self._new_cursor()

@@ -242,6 +242,9 @@ class _PostgreSqlSyncSession(_PostgreSqlBase, DriverSession):
         ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True, outside=True)).rows
         return int(pid) != self.handshake_pid()
 
+    def can_defer(self) -> bool:
+        return not (self.is_closed() or self.has_ended() or self.is_failed() or self.has_unfinished_result())
+
     def limit_silence(self, limit_ms: int) -> None:
         changed = execute(self, silence.limit_session_sql(limit_ms, self.handshake_pid()), reads=True).rows
         if any(to_text(name) == "tcp_user_timeout" for name, _ in changed):

@@ -1,0 +1,88 @@
+"""The local transaction in which a participant serves one request, or a group of them.
+
+Each of the user's functions runs in a savepoint. RELEASE fails if the function has ended the transaction, so it must
+succeed before the next write, function or COMMIT. It needs no separate round trip for that: it is sent ahead of the
+next statement, and the server skips the rest of a round trip after an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from raftcoord.databases.programs import UNFINISHED_RESULT, SqlError
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.participants.durable import commit_durably
+from raftcoord.participants.interface import Request
+from raftcoord.participants.records import prepare_begin
+
+SAVEPOINT: Final = "SAVEPOINT raftcoord_branch"
+_RELEASE: Final = f"RELEASE {SAVEPOINT}"
+_RELEASE_ERRORS: Final = ("3B001", "1305", UNFINISHED_RESULT)
+"""The errors that the previous function has caused: a missing savepoint (PostgreSQL, MariaDB), or an unread result."""
+
+
+class LocalTransaction:
+    """A transaction that begins with its first round trip. Every statement must be sent inside ``round_trip``.
+
+    ``limit_s`` is the longest time limit of its functions. ``ended_by(request, error)`` returns the exception to raise
+    if the request's function has made the transaction unusable. After any exception, the caller closes the session.
+    """
+
+    def __init__(
+        self, session: DriverSession, limit_s: float, ended_by: Callable[[Request, SqlError], Exception]
+    ) -> None:
+        self.session = session
+        self._ended_by = ended_by
+        self._deferred = prepare_begin(session, limit_s)
+        self._unreleased: Request | None = None
+        """The request whose RELEASE is among the deferred statements."""
+
+    @contextmanager
+    def round_trip(self, *statements: str) -> Iterator[list[str]]:
+        """Yield the deferred statements and ``statements``. The block must send them before its statement."""
+        ahead = [*self._deferred, *statements]
+        unreleased = self._unreleased
+        self._deferred = []
+        self._unreleased = None
+        try:
+            yield ahead
+        except SqlError as error:
+            if unreleased is not None and error.code in _RELEASE_ERRORS:
+                raise self._ended_by(unreleased, error) from None
+            raise
+
+    def release(self, request: Request, writes: Sequence[str] = ()) -> None:
+        """Run ``writes`` and keep the work of the request's function, in the next round trip if possible."""
+        if self.session.can_defer():
+            self._deferred = [*writes, _RELEASE]
+            self._unreleased = request
+            return
+        for sql in writes:
+            execute(self.session, sql)
+        self._end_savepoint(request, _RELEASE)
+
+    def roll_back(self, request: Request) -> None:
+        """Undo the work of the request's function, and the change to its branch's row."""
+        self._end_savepoint(request, f"ROLLBACK TO {SAVEPOINT}")
+
+    def commit(self, limit_s: float) -> None:
+        """Send the deferred statements, and commit. See ``commit_durably``."""
+        request = self._unreleased
+        with self.round_trip() as ahead:
+            if request is None or not self.session.sends_commit_alone:
+                commit_durably(self.session, limit_s, ahead)
+                return
+            # Outside commit_durably, a lost connection does not count as a possible commit.
+            if ahead == [_RELEASE]:
+                self._end_savepoint(request, _RELEASE)
+            else:
+                execute(self.session, *ahead)
+        commit_durably(self.session, limit_s)
+
+    def _end_savepoint(self, request: Request, sql: str) -> None:
+        try:
+            execute(self.session, sql)
+        except SqlError as error:
+            raise self._ended_by(request, error) from None
