@@ -345,9 +345,9 @@ async def check_revocations(client: AsyncClient, directory: Path | None) -> list
     fix = "run `raftcoord certs revoke --resend` in the directory of the authority"
     what = "the node still accepts revoked credentials"
     rows = [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in found.lacking]
-    for name, error in found.reload_errors.items():
+    for name, reload_error in found.reload_errors.items():
         what = "the node cannot use its changed credential files, so it ignores new revocations"
-        rows.append(Row(f"node {name}", "revocations", Severity.WARNING, what, error))
+        rows.append(Row(f"node {name}", "revocations", Severity.WARNING, what, reload_error))
     return rows
 
 
