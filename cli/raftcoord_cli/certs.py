@@ -232,7 +232,7 @@ async def _send_revocations(config: Config, authority: Authority, client: AsyncC
 
     Return an error message for each node that did not confirm the revocations, keyed by node name. The result omits
     nodes whose data is stored next to the certificate directory, because they read the revocations directly from the
-    certificate directory.
+    certificate directory. Such a node is still reported if it has responded, but could not load them.
     """
     from raftcoord.admin import revocations
     from raftcoord.errors import ConfigError
@@ -246,10 +246,12 @@ async def _send_revocations(config: Config, authority: Authority, client: AsyncC
             found = await revocations.compare(client, _certs_directory(config))
             authority.add_revoked(found.revoked)
             lacking = await revocations.send(client, found)
+        outdated = found.lacking
     except ConfigError as error:
+        outdated = []
         lacking = {node.name: str(error) for node in load_members(config)}
     here = nodes_with_data(config) if config.data_dir.parent == _certs_directory(config).parent else []
-    return {name: why for name, why in lacking.items() if name not in here}
+    return {name: why for name, why in lacking.items() if name not in here or name in outdated}
 
 
 @certs.command()

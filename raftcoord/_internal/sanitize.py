@@ -26,7 +26,9 @@ LOG_RECORD_LENGTH_MAX: Final = 8_000
 
 
 _TRUNCATION_SUFFIX: Final = " ..."
-_URL: Final = re.compile(r"""(?<=://)\S*[^\s'")>,;:.]""")
+_JSON_URL: Final = r"""(?:(?<=:"http://)|(?<=:"https://))(?:\\.|[^\s"\\])+(?="(?:,"|\}))"""
+"""Matches a URL that is a value in compact JSON, where no space separates it from the next field."""
+_URL: Final = re.compile(rf"""{_JSON_URL}|(?<=://)\S*[^\s'")>,;:.]""")
 """Matches the part of a URL after the scheme, without the punctuation that follows it."""
 _AUTHORITY_END: Final = re.compile(r"[/?#]")
 _REQUEST_PATH: Final = re.compile(r"(?<=with url: )/\S*")
@@ -98,9 +100,10 @@ def scrub_error(error: object) -> str:
 
 def _extract_host(url: re.Match[str]) -> str:
     authority, *rest = _AUTHORITY_END.split(url[0], maxsplit=1)
-    if rest and "@" in rest[0]:  # it may end a password or be part of a query, so either side may be secret
+    # Such an '@' may end a password or be part of an option, so either side may be secret.
+    if (rest and "@" in rest[0]) or re.search("[;&]", authority.rpartition("@")[0]):
         return "***"
-    return authority.rpartition("@")[2]
+    return re.split("[;&]", authority.rpartition("@")[2])[0]  # a connection string's options may follow the host
 
 
 def sanitize_error(error: object) -> str:

@@ -19,7 +19,8 @@ _LIBPQ_URL_PATTERN: Final = re.compile(r"([^:]*)://((?:[^/@]*@)?[^/?]*)([^?]*)\?
 _HOST: Final = re.compile(r"(?:\[([^\[\]]+)\]|([^:\[\]]*))(?::[0-9]*)?")
 _ENCODED_USERINFO: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")
 """Text that needs no encoding in a URL's user and password (RFC 3986, section 3.2.1, without ':')."""
-_DELIMITERS: Final = re.compile(r"[@/?#:,]")
+_DELIMITERS: Final = re.compile(r"[@/?#:,=&]")
+_HOST_AND_DATABASE: Final = re.compile(r"@[^@/?&=]+/[\w-]+[?#]")
 _PART_LENGTH_MIN: Final = 3
 """Shorter password fragments are not masked, because they occur in almost any text."""
 
@@ -85,9 +86,15 @@ class Url:
             text = text.replace(secret, "***")
         return text
 
+    def scrub_misread(self, text: str) -> str:
+        """Scrub ``text`` only if part of the password may have been mistaken for a host or an option."""
+        return text if self._intended_password() == (self.password or "") else self.scrub(text)
+
     def _intended_password(self) -> str:
         """Return the whole password, even if an unencoded '/', '?' or '#' in it has ended the authority early."""
-        rest = self.path or f"?{self.query}#{self.fragment}"
+        rest, options = self.path, f"?{self.query}#{self.fragment}#"
+        if not self.path or _HOST_AND_DATABASE.search(options):  # any other '@' belongs to an option's value
+            rest += options
         login = (self.authority + rest).rpartition("@")[0]
         return login.partition(":")[2]
 

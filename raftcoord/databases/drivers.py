@@ -16,6 +16,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal import versions
 from raftcoord._internal.log_once import warn_once
+from raftcoord._internal.urls import Url
 from raftcoord.databases import logins, registry
 from raftcoord.databases.database import Database, Driver
 from raftcoord.databases.hosts import DatabaseHost
@@ -132,8 +133,12 @@ class Connector:
         if driver is None:
             raise ConfigError(f"no driver for {kind.name} is installed: pip install '{kind.package}'")
         self._session_class = driver.session_class()
-        base, options = kind.place.split(url)
-        self._warnings = tuple(options.remove_unsupported(self._session_class.supports_option, driver.display_name))
+        try:
+            base, options = kind.place.split(url)
+            warnings = options.remove_unsupported(self._session_class.supports_option, driver.display_name)
+        except ConfigError as error:
+            raise ConfigError(Url.parse(url).scrub_misread(str(error))) from None
+        self._warnings = tuple(Url.parse(url).scrub_misread(each) for each in warnings)
         for warning in self._warnings:
             warn_once(log, f"{warning}; correct or remove it")
         self._keepalive = {name: value for name in KEEPALIVE_OPTIONS if (value := options.get_int(name)) is not None}

@@ -40,9 +40,10 @@ class Authenticator:
 
         Files are ready once they are unchanged between two calls. This avoids reading a file that is still being
         copied. Refused files stay ready, because a new certificate may become valid a moment later by this clock.
+        So do files that are back in their loaded state, so that the reload clears the error.
         """
         before, self._polled = self._polled, self._stat_files()
-        return before == self._polled != self._loaded
+        return before == self._polled and (before != self._loaded or bool(self.keyring.last_error))
 
     def _stat_files(self) -> list[object]:
         lists = (self._directory / issued.REVOKED, self._directory / issued.TOKENS)

@@ -101,6 +101,16 @@ def test_reports_and_jobs_omit_secret(to_text: Callable[[object], str], errors: 
     assert texts[0].endswith(f"for url: http://{provider}")
 
 
+@pytest.mark.parametrize("options", [f";Id=a;Secret={SECRET}", f"&key={SECRET}", f";password=P@{SECRET}"])
+def test_options_directly_after_host_are_removed(options: str) -> None:
+    assert SECRET not in sanitize_error(f"cannot use Endpoint=https://example.com{options}")
+
+
+def test_json_fields_after_url_are_kept() -> None:
+    body = '{"doc":"https://example.com%s","code":"card_declined"}'
+    assert sanitize_error(body % f"/errors?key={SECRET}") == body % ""
+
+
 def test_refusal_of_job_is_stored_as_written() -> None:
     assert format_error(Refused("see https://example.com/terms")).endswith("https://example.com/terms")
 

@@ -143,3 +143,12 @@ def test_ambiguous_or_incomplete_serial_number_is_rejected(ending: str, tmp_path
     (tmp_path / issued.REVOKED).write_text(f"client:shop 4000000000 {ending}")
     with pytest.raises(ConfigError, match=r"revoked:1: .*openssl x509"):
         issued.read(tmp_path, issued.REVOKED)
+
+
+@pytest.mark.parametrize("serial", ["ab" * 20, "serial=" + "AB" * 20])
+def test_resending_rewrites_serial_for_older_releases(serial: str, tmp_path: Path) -> None:
+    path = tmp_path / issued.REVOKED
+    path.touch(0o600)
+    path.write_text(f"client:shop 9999999999 {serial}\n")
+    issued.add_revoked(tmp_path, issued.read(tmp_path, issued.REVOKED))
+    assert path.read_text() == f"client:shop 9999999999 {'AB' * 20}\n"

@@ -130,6 +130,22 @@ def test_nothing_in_lost_directory_works_after_its_replacement(site: Site) -> No
     assert site.accepted(site.admin / "certs") == [".pem"] * 2
 
 
+def test_revoke_reports_local_node_that_cannot_reload(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    cluster = LocalCluster(Config.load(site.admin / "cluster.yaml"), throwaway=True)
+    cluster.start("n1")
+    try:
+        until(site.has_current_certificate)
+        key = site.admin / "certs" / "node.n1.pem"
+        key.chmod(0o644)
+        assert "node n1 has not confirmed" in site.certs("revoke", "client:shop")
+        key.chmod(0o600)
+        assert "every node has all revocations" in site.certs("revoke", "--resend")
+        assert not site.get_status(site.old / "client.shop.pem")
+    finally:
+        cluster.kill("n1")
+
+
 def test_revoking_own_certificate_reaches_node(site: Site) -> None:
     assert "every node has all revocations" in site.certs("revoke", OPERATOR)
     assert not site.get_status(site.old / OPERATOR_FILE)
@@ -137,6 +153,16 @@ def test_revoking_own_certificate_reaches_node(site: Site) -> None:
     site.certs("issue", OPERATOR)
     site.certs("revoke", "--resend")
     assert not site.get_status(site.old / "client.shop.pem")
+
+
+def test_doctor_stops_warning_when_mode_is_repaired(site: Site) -> None:
+    def warns() -> bool:
+        return any(row.check == "revocations" for row in run_checks(Config.load(site.admin / "cluster.yaml")).rows)
+
+    (site.host / "certs" / "revoked").chmod(0o644)
+    until(warns)
+    (site.host / "certs" / "revoked").chmod(0o600)
+    until(lambda: not warns())
 
 
 def test_http_caller_recovers_after_renewal(site: Site) -> None:
@@ -152,11 +178,19 @@ def test_http_caller_recovers_after_renewal(site: Site) -> None:
         assert session.get(url).status_code == 200
 
 
+def test_unusable_local_tokens_do_not_hide_missed_revocation(site: Site) -> None:
+    site.certs("issue", "--token", "observer:grafana")
+    (site.admin / "certs" / "tokens").chmod(0o644)
+    rows = run_checks(Config.load(site.admin / "cluster.yaml")).rows
+    assert {row.subject for row in rows if row.check == "revocations"} == {"cluster", "node n1"}
+
+
 def test_doctor_warns_about_unusable_lists(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTCOORD_CREDENTIALS", str(site.old / OPERATOR_FILE))
     for name in ("revoked", "tokens"):
         (site.host / "certs" / name).chmod(0o644)
-    found = [row.verdict for row in run_checks(site.config).rows if row.check == "revocations"]
+    rows = run_checks(site.config).rows
+    found = [row.verdict for row in rows if (row.subject, row.check) == ("cluster", "revocations")]
     assert found == [Severity.WARNING] * 2
     admin = Config.load(site.admin / "cluster.yaml")
     [row] = until(lambda: [row for row in run_checks(admin).rows if row.check == "revocations"])

@@ -332,19 +332,18 @@ def check_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False
 async def check_revocations(client: AsyncClient, directory: Path | None) -> list[Row]:
     """Return a row for each node that accepts credentials which the authority or another node has revoked.
 
-    If a list in ``directory`` is unusable, return a warning about it instead.
+    If a list in ``directory`` is unusable, also return a warning about it.
     """
     if directory is None:
         return []
-    if unusable := list(_check_credential_lists(directory)):
-        return unusable
+    rows = list(_check_credential_lists(directory))
     try:
         found = await revocations.compare(client, directory)
     except ConfigError as error:
-        return [Row(CLUSTER, "revocations", Severity.NOTE, f"not checked: {error}")]
+        return rows or [Row(CLUSTER, "revocations", Severity.NOTE, f"not checked: {error}")]
     fix = "run `raftcoord certs revoke --resend` in the directory of the authority"
     what = "the node still accepts revoked credentials"
-    rows = [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in found.lacking]
+    rows += [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in found.lacking]
     for name, reload_error in found.reload_errors.items():
         what = "the node cannot use its changed credential files, so it ignores new revocations"
         rows.append(Row(f"node {name}", "revocations", Severity.WARNING, what, reload_error))

@@ -54,7 +54,8 @@ class RedisStream(BatchAdapter):
             pool = redis.ConnectionPool(**self._options)
             pool.connection_class(**pool.connection_kwargs)  # checks the options, and does not connect
         except TypeError as error:
-            raise ConfigError(f"the Redis URL has an unknown option ({error}): remove or correct it") from None
+            why = parts.scrub(str(error))
+            raise ConfigError(f"the Redis URL has an unknown option ({why}): remove or correct it") from None
         except (ValueError, redis.RedisError):
             raise ConfigError("the Redis URL cannot be used: expected redis://HOST:PORT/DATABASE") from None
         path = parts.path.strip("/")

@@ -52,6 +52,7 @@ class BrokerUrl:
         if any(port == 0 or re.search(r"\s", host) for host, port in addresses):
             raise self._parse_error()
         self.scheme, self.login, self.path = read.scheme, read.login, read.path
+        self.scrub = read.scrub_misread
         if len(self.hosts) > 1 and read.host_list.endswith(":") and self.path.startswith("//"):
             raise ConfigError(f"the {broker} URL is a list of URLs: {_HOST_LIST_ADVICE}")
         if re.fullmatch(r"([^@]+)(@[^@]+,\1)+", self.login):
@@ -85,7 +86,7 @@ class BrokerUrl:
         """
         log.warning(
             "the option %s in the %s URL has no effect: %s. Correct or remove it",
-            sanitize(option),
+            sanitize(self.scrub(option)),
             self._broker,
             why,
         )

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import redis
 
+from raftcoord._internal.urls import Url
 from raftcoord.errors import ConfigError, StorageError
 from raftcoord.participants.records import STATEMENT_TIMEOUT_S
 
@@ -91,6 +92,7 @@ class RedisConnections:
             "socket_connect_timeout": STATEMENT_TIMEOUT_S,
         }
         try:
+            self._scrub = Url.parse(str(url)).scrub_misread
             parts = urlsplit(url)
             if parts.scheme != "unix" and not (parts.path.strip("/") or "0").isdecimal():
                 raise ValueError  # redis-py would use database 0
@@ -99,10 +101,11 @@ class RedisConnections:
             self._client = redis.Redis(connection_pool=redis.ConnectionPool.from_url(url, **defaults))
             RedisConnection(self._client)  # checks the options, and does not connect
         except TypeError as error:
-            raise ConfigError(f"the Redis URL has an unknown option ({error}); remove or correct it") from None
+            why = self._scrub(str(error))
+            raise ConfigError(f"the Redis URL has an unknown option ({why}); remove or correct it") from None
         except (ValueError, AttributeError, redis.RedisError):
             raise ConfigError("the Redis URL is invalid; expected redis://HOST:PORT/DATABASE_NUMBER") from None
-        self.name = f"Redis at {parts.netloc.rpartition('@')[2] or parts.path}"
+        self.name = f"Redis at {self._scrub(parts.netloc.rpartition('@')[2] or parts.path)}"
 
     @property
     def _idle_connections(self) -> list[RedisConnection]:
@@ -132,7 +135,7 @@ class RedisConnections:
                 if isinstance(error, redis.AuthenticationError | redis.exceptions.NoPermissionError):
                     raise ConfigError(f"{self.name} denied access ({error}); check the user and password") from None
                 if is_new:
-                    raise StorageError(f"{self.name} is unavailable: {error}") from None
+                    raise StorageError(f"{self.name} is unavailable: {self._scrub(str(error))}") from None
                 self.close()
             else:
                 self._idle_connections.append(connection)
