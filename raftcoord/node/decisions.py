@@ -141,7 +141,7 @@ class DecideHandler:
         A COMMIT request that includes a reason is refused. A reason identifies a COMMIT that an operator recorded after
         a recovery, and such a COMMIT applies to every prepared branch.
         """
-        if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:8])):
+        if request.verdict is Verdict.COMMIT and (request.reason or request.cause or request.branch or request.code):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
         if request.reason:
             request = request._replace(reason=callers.format_abort_reason(caller, request.reason))

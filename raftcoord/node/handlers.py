@@ -30,6 +30,7 @@ from raftcoord.api.answers import (
     ParticipantRow,
     Row,
 )
+from raftcoord.api.hand_over import HandOver
 from raftcoord.api.operations import A, ListAuditLogRequest, Operation, R
 from raftcoord.api.tracing import Trace
 from raftcoord.core import outcome_queries, repairs
@@ -259,7 +260,8 @@ class RequestHandlers:
 
     def hand_over(self, request: operations.HandOverRequest, caller: Caller, answer: OnAnswer) -> None:
         running = self._transactions.running.get(request.txid)
-        answer({"running": False} if running is None else running.hand_over(request.digest))
+        found = HandOver(is_running=False) if running is None else running.hand_over(request.digest)
+        answer(found.to_record())
 
     # -- outcomes -------------------------------------------------------------------------------------------------
 

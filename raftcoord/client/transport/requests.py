@@ -15,6 +15,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, infer_cause
 from raftcoord.api import fields, operations
+from raftcoord.api.hand_over import HandOver, Proposal
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport import preflight
@@ -171,16 +172,17 @@ class RequestExecutor:
         heard_at, ticket = runtime.time(), 0
         while lost.failure is codes.ISOLATED and runtime.time() < min(deadline, heard_at + SUBMIT_PING_TIMEOUT_S):
             try:
-                found: Any = {"ticket": ticket}  # a node hands a ticket over only once
+                found = HandOver(is_running=False, ticket=ticket)  # a node hands a ticket over only once
                 if not ticket:
-                    found = await self.ask_node(lost.link, deadline, operations.HAND_OVER, txid, request.digest)
+                    record = await self.ask_node(lost.link, deadline, operations.HAND_OVER, txid, request.digest)
+                    found = HandOver.from_record(record)
                 heard_at = runtime.time()
-                if proposal := found.get("proposal"):
-                    return _to_outcome(txid, await self._carry_proposal(request, proposal, deadline, grace))
-                if ticket := found.get("ticket", 0):
+                if found.proposal is not None:
+                    return _to_outcome(txid, await self._carry_proposal(request, found.proposal, deadline, grace))
+                if ticket := found.ticket:
                     moved = request._replace(ticket=ticket)
                     return _to_outcome(txid, await self._send_submit(operations.SUBMIT, moved, deadline, grace))
-                if not found.get("running"):
+                if not found.is_running:
                     break
                 await runtime.sleep(_POLL_S)
             except RequestInDoubt as again:
@@ -195,10 +197,10 @@ class RequestExecutor:
                 await runtime.sleep(_POLL_S)
         return await self._resolve_lost_submit(txid, request.digest, lost, deadline + grace)
 
-    async def _carry_proposal(self, request: Any, proposal: list[Any], deadline: float, grace: float) -> TxnStatus:
+    async def _carry_proposal(self, request: Any, proposal: Proposal, deadline: float, grace: float) -> TxnStatus:
         """Send an isolated node's proposal for the submit ``request`` to the majority."""
-        verdict, branches, reason, *why = proposal
-        decide = operations.DECIDE.decode([bytes(request.txid), verdict, branches, reason, request.timeout_ms, *why])
+        values = {**proposal._asdict(), "txid": bytes(request.txid), "timeout_ms": request.timeout_ms}
+        decide = operations.DECIDE.decode([values[name] for name in operations.DECIDE.names if name in values])
         status = await self._send_request(operations.DECIDE, decide._replace(digest=request.digest), deadline, grace)
         if request.digest:  # the outcome may belong to other payloads
             resolve = operations.ResolveRequest(request.txid, request.timeout_ms, request.digest)
