@@ -72,7 +72,8 @@ class AsyncAdmin:
     ) -> dict[str, A | RaftcoordError]:
         """For integrations: send an operation to every node, and return each response or error by node name."""
         seconds = fields.validate_seconds(timeout)
-        loop, nodes = self._requests.bind(), self._requests.nodes
+        loop = self._requests.bind()
+        nodes = self._requests.nodes
 
         async def ask(link: Link, deadline: float) -> A | RaftcoordError:
             try:
@@ -113,7 +114,9 @@ class AsyncAdmin:
             ``branch``, ``cause``, ``code``, ``at_ms``, ``term`` and ``index``. For JSON, convert the txid with ``str``.
         """
         wanted = operations.TRANSACTIONS.build_request(state, limit, before)
-        rows, left, is_cut = list[Row](), wanted.limit, True
+        rows = list[Row]()
+        left = wanted.limit
+        is_cut = True
         while is_cut and left > 0:
             page = await self.ask(operations.TRANSACTIONS, wanted.state, left, wanted.before, timeout=timeout)
             rows += page.rows
@@ -369,7 +372,8 @@ class AsyncAdmin:
             branch: Acknowledge only branches with this name.
             timeout: The number of seconds to wait for each batch of 500 branches.
         """
-        count, left = 0, 1
+        count = 0
+        left = 1
         while left:
             done = await self.ask(operations.ACKNOWLEDGE_ALL, branch, upto_ms, who, timeout=timeout)
             count, left = count + done.acknowledged, done.left
@@ -487,8 +491,10 @@ def make_blocking(
         return self._run(lambda: bound(*args, **kwargs))
 
     # With functools.wraps, Mock(spec=Client) would follow __wrapped__ and treat the method as asynchronous.
-    call.__name__, call.__qualname__ = method.__name__, method.__qualname__.removeprefix("Async")
-    call.__doc__, call.__annotations__ = method.__doc__, get_type_hints(method)
+    call.__name__ = method.__name__
+    call.__qualname__ = method.__qualname__.removeprefix("Async")
+    call.__doc__ = method.__doc__
+    call.__annotations__ = get_type_hints(method)
     vars(call)["__signature__"] = inspect.signature(method)
     return call
 

@@ -104,7 +104,8 @@ class Constructors:
         for name in ("from_config", "from_env", "from_addresses", "local") if Constructors in cls.__bases__ else ():
             shared = vars(Constructors)[name].__func__
             own = FunctionType(shared.__code__, shared.__globals__, name, shared.__defaults__)
-            own.__kwdefaults__, own.__annotations__ = shared.__kwdefaults__, shared.__annotations__
+            own.__kwdefaults__ = shared.__kwdefaults__
+            own.__annotations__ = shared.__annotations__
             own.__qualname__ = f"{cls.__name__}.{name}"
             setattr(cls, name, classmethod(own))
 

@@ -188,7 +188,8 @@ class AsyncLock:
         self._release_from_thread(waits=False)
 
     async def _request_ticket(self, flow: LockOwner, deadline: float) -> Self:
-        lease, now = self._lease, self._locking.now
+        lease = self._lease
+        now = self._locking.now
         while not self._token:
             self._until, self._lapses, number = now() + lease.lasts_s, 0, lease.add_ticket(self)
             self._number = number
@@ -233,11 +234,13 @@ class AsyncLock:
 
     async def _wait_for_grant(self, flow: LockOwner, deadline: float) -> LockAnswer:
         """Long-poll until the ticket stops waiting or the deadline passes, and return its state."""
-        lease, locking = self._lease, self._locking
+        lease = self._lease
+        locking = self._locking
         names = tuple(name for name in self.names if name in self._use.names)
         request = lease.id, self._number, names, self._shared, locking.program, flow.number, lease.ttl_ms
         while True:
-            left, lapses = max(deadline - locking.now(), limits.TIMEOUT_MS_MIN / 1000), self._lapses
+            left = max(deadline - locking.now(), limits.TIMEOUT_MS_MIN / 1000)
+            lapses = self._lapses
             try:
                 answer: LockAnswer = await locking.ask(
                     operations.LOCK, *request, self._wound, False, self._use.txid, timeout=left
@@ -264,7 +267,8 @@ class AsyncLock:
 
     async def _keep(self) -> bool:
         """Pass the ticket to the joined transaction. Return False, without waiting, if it must be released instead."""
-        use, txid = self._use, self._use.joined_txid
+        use = self._use
+        txid = self._use.joined_txid
         if txid is not None and self._locking.marks.is_confirmed:
             # Only the mark protects a ticket from being wounded.
             use.is_deferred = (use.count_block() and not self._wound) or bool(use.borrowed_names)
@@ -332,7 +336,8 @@ class AsyncLock:
 
     async def _mark(self, txid: str) -> None:
         """Mark this lock as kept for ``txid`` in the ledger. Retry for as long as the lock is held."""
-        number, locking = self._number, self._locking
+        number = self._number
+        locking = self._locking
         while self.held and not self.lost:
             try:
                 if await locking.marks.check(_RELEASE_TIMEOUT_S) and not self._use.is_reused:
@@ -600,7 +605,8 @@ class _Lease:
             await asyncio.gather(renewing, *self._tasks, return_exceptions=True)
 
     async def _run_renewal_loop(self) -> None:
-        every_s, now = self.ttl_ms / 3000, self._locking.now
+        every_s = self.ttl_ms / 3000
+        now = self._locking.now
         try:
             await self._sleep_until_renewal(every_s)
             while self._list_tickets() or now() < self._clear_until or self._is_sweeping:
@@ -663,7 +669,8 @@ class ClientLocks:
 
     def get_lease(self, ttl: float) -> _Lease:
         """Return the lease for locks with a ttl of ``ttl`` seconds."""
-        low, high = limits.LOCK_TTL_MS_MIN / 1000, limits.LOCK_TTL_MS_MAX / 1000
+        low = limits.LOCK_TTL_MS_MIN / 1000
+        high = limits.LOCK_TTL_MS_MAX / 1000
         if type(ttl) not in (int, float) or not low <= ttl <= high:
             raise LocalProtocolError(f"ttl must be a number of seconds from {low:g} to {high:g}, got {ttl!r}")
         self._on_use()
@@ -754,7 +761,8 @@ class Lock(ForkGuard):
             NotLocked: The lock was not acquired within its timeout.
             Deadlock: The wait was cancelled to break a deadlock.
         """
-        flow, taken = current_lock_owner(), list[AsyncLock]()
+        flow = current_lock_owner()
+        taken = list[AsyncLock]()
         use = LockUse(self.names, flow)
 
         async def acquire_lock() -> None:
@@ -813,7 +821,8 @@ def current_lock_owner() -> LockOwner:
     Frameworks run each request in a copied context, and may reuse its thread while the request still holds a lock. Each
     context therefore has its own owner. Otherwise the next request would appear to deadlock with itself.
     """
-    here, found = (os.getpid(), threading.get_ident()), _flow.get()
+    here = (os.getpid(), threading.get_ident())
+    found = _flow.get()
     if found is None or found[:2] != here:
         found = (*here, LockOwner(secrets.randbits(62) + 1))
         _flow.set(found)

@@ -44,14 +44,16 @@ async def find_late_decisions(client: AsyncClient, rows_max: int = PAGE_SIZE) ->
 
 async def _find_oldest(client: AsyncClient, until_ms: int, rows_max: int) -> list[Row]:
     """Return the oldest open transactions, bisecting on time until fewer than ``rows_max`` match."""
-    none_ms, found = 0, list[Row]()
+    none_ms = 0
+    found = list[Row]()
     while until_ms - none_ms > 1:
         middle_ms = (none_ms + until_ms) // 2
         rows = await _list_open_before(client, middle_ms, rows_max)
         if not rows:
             none_ms = middle_ms
             continue
-        until_ms, found = middle_ms, rows
+        until_ms = middle_ms
+        found = rows
         if len(rows) < rows_max:
             break
     return found

@@ -66,7 +66,8 @@ def reuse_kept(lock: _Lock) -> None:
 
     Only the missing names are then requested. If none is missing, ``lock`` takes over an earlier ticket.
     """
-    use, names = lock._use, ", ".join(sorted(lock._use.names))
+    use = lock._use
+    names = ", ".join(sorted(lock._use.names))
 
     def is_reusable(each: _Lock) -> bool:
         if each._use.is_marked or use.names.isdisjoint(each._use.names):

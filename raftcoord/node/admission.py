@@ -151,7 +151,8 @@ class Admission:
 
     def list_disconnected(self) -> list[str]:
         """Return up to ABSENT_LISTED_MAX registered participants that are not connected to this node."""
-        bindings, connected = self._replica.ledger.participants, self._sessions.is_connected
+        bindings = self._replica.ledger.participants
+        connected = self._sessions.is_connected
         return list(islice((name for name in bindings if not connected(name)), ABSENT_LISTED_MAX))
 
     def select_with_open_commits(self, names: list[str]) -> list[str]:

@@ -26,7 +26,8 @@ def _format_acknowledge_all(request: Any, result: Any, _: Ledger) -> str:
 
 
 def _format_close(request: Any, count: int, ledger: Ledger) -> str:
-    own, of_aborts = [], []
+    own = []
+    of_aborts = []
     for txid, names in request.branches:
         decision = ledger.decision(txid)
         # An ABORT does not record who closed which branch.
@@ -60,7 +61,8 @@ def _format_lower_horizon(request: Any, result: Any, _: Ledger) -> str:
 
 
 def _format_raise_version(_: Any, result: Any, ledger: Ledger) -> str:
-    was, version = result["was"], result["version"]
+    was = result["was"]
+    version = result["version"]
     return f"version of the cluster raised from {was} to {version}" if was < version else ""
 
 

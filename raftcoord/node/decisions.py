@@ -145,7 +145,8 @@ class DecideHandler:
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
         if request.reason:
             request = request._replace(reason=callers.format_abort_reason(caller, request.reason))
-        txid, replica = request.txid, self._replica
+        txid = request.txid
+        replica = self._replica
         ledger = replica.ledger
         if not ledger.is_old(txid) or ledger.decision(txid) is not None:
             self._propose(request, ledger, answer)
@@ -245,7 +246,8 @@ def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[
             return None
         if set(map(type, names)) != {list}:
             return None
-        shortest, longest = min(timeouts), max(timeouts)
+        shortest = min(timeouts)
+        longest = max(timeouts)
         if not limits.TIMEOUT_MS_MIN <= shortest <= longest <= limits.TIMEOUT_MS_MAX:
             return None
         branches = list(map(fields.BRANCHES.read, names)) if any(names) else repeat(())
@@ -256,6 +258,7 @@ def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[
         return None
     if max(txids) >= txid_lower_bound(now_ms + limits.DECIDE_FUTURE_MS_MAX):
         return None
-    parsed_verdicts, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
+    parsed_verdicts = map(VERDICTS.__getitem__, verdicts)
+    none = repeat(None)
     rows = zip(txids, parsed_verdicts, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none)
     return list(map(make_decide, rows)), shortest

@@ -142,7 +142,9 @@ class Delivery:
         towards the limit only if the new outcome is also ``damaged``.
         """
         route = self._routes.get(branch)
-        taken = 0 if route is None else len(route.pending) - (0 if damaged else route.damaged)
+        taken = self.count_pending(branch)
+        if route is not None and not damaged:
+            taken -= route.damaged
         return taken < self.bounds.deliveries_pending_max // 2
 
     def _on_connected(self, name: str) -> None:

@@ -266,7 +266,8 @@ class FairQueue:
 
     def _rebalance(self) -> None:
         """Recompute each tenant's share, and start or expire queued requests. Repeats while any tenant is active."""
-        now, bounds = self._loop.time(), self._bounds
+        now = self._loop.time()
+        bounds = self._bounds
         since = now - bounds.tenant_active_ms / 1000
         active = {tenant for tenant in self._tenants.values() if tenant.waiting or tenant.last_request_at > since}
         pace = bounds.tenant_pace * _REBALANCE_INTERVAL_MS // 1000

@@ -233,7 +233,8 @@ class RequestHandlers:
         if decision is not None and outcome_queries.is_same_transaction(decision, request.digest, replica):
             answer_repeat(decision)
             return
-        running, now_ms = self._transactions.running, self._env.wall_ms()
+        running = self._transactions.running
+        now_ms = self._env.wall_ms()
         outcome_queries.check_new_txid(replica, txid, running, now_ms, self._clocks, request.digest)
         if replica.leader is None:
             raise Unavailable(
@@ -311,7 +312,8 @@ class RequestHandlers:
         )
 
     def resolve(self, request: operations.ResolveRequest, caller: Caller, answer: OnAnswer) -> None:
-        who, now_ms = callers.get_operator_name(caller), self._env.wall_ms()
+        who = callers.get_operator_name(caller)
+        now_ms = self._env.wall_ms()
         query = outcome_queries.resolve(self._replica, request.txid, now_ms, who=who, digest=request.digest)
         self._run_query(query, answer, request.timeout_ms)
 
@@ -333,7 +335,8 @@ class RequestHandlers:
 
     def report_damage(self, request: operations.DamageReport, caller: Caller, answer: OnAnswer) -> None:
         callers.check_branch_access(caller, request.branch)
-        now_ms, unseen_max = self._env.wall_ms(), self._bounds.damages_unseen_max
+        now_ms = self._env.wall_ms()
+        unseen_max = self._bounds.damages_unseen_max
         self._run_query(repairs.report_damage(self._replica, *request, now_ms, unseen_max), answer)
 
     def report_postponed(self, request: operations.PostponedOutcome, caller: Caller, answer: OnAnswer) -> None:
@@ -381,10 +384,8 @@ class RequestHandlers:
 
     def list_audit_log(self, request: ListAuditLogRequest, caller: Caller, answer: OnAnswer) -> None:
         def read() -> Page[ActRow]:
-            portion, before = (
-                listings.PageBuilder[ActRow](ActRow._asdict, self._bounds.listing_bytes_max),
-                request.before,
-            )
+            portion = listings.PageBuilder[ActRow](ActRow._asdict, self._bounds.listing_bytes_max)
+            before = request.before
             found = (
                 act for act in self._replica.ledger[AuditLog].iter_newest_first() if before is None or act.key < before
             )
@@ -421,7 +422,8 @@ class RequestHandlers:
         if not what:
             answer(None)
             return
-        who, env = callers.get_operator_name(caller), self._env
+        who = callers.get_operator_name(caller)
+        env = self._env
         self._run_query(
             repairs.require_audit_entry(what, who, env.wall_ms(), env.rng.randbytes(10), request.why), answer
         )
@@ -432,7 +434,8 @@ class RequestHandlers:
         self._run_query(raise_version(self._replica, self._replica.releases()), answer)
 
     def lower_horizon(self, request: operations.LowerHorizonRequest, caller: Caller, answer: OnAnswer) -> None:
-        replica, (who, after_ms, _) = self._replica, request
+        replica = self._replica
+        (who, after_ms, _) = request
         if not replica.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
 
@@ -526,7 +529,9 @@ class RequestHandlers:
         self._traces.fetch_trace(request.txid, lambda found: answer(self._build_trace(request.txid, found)))
 
     def _build_trace(self, txid: TxId, found: RecordedTrace) -> Trace:
-        row, replica, sessions = self._build_row(txid), self._replica, self._sessions
+        row = self._build_row(txid)
+        replica = self._replica
+        sessions = self._sessions
         branches = {step.branch for step in found.steps if step.branch}.union(row["branches"] if row else ())
         return Trace(
             node=self._node,

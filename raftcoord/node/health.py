@@ -40,7 +40,9 @@ def check_node(arguments: Sequence[str]) -> None:
 
 def _get_local_address(node: NodeConfig, address: Address) -> Address:
     bound = node.listens_at(address)
-    return Address("::1" if ":" in bound.host else "127.0.0.1", bound.port) if bound.everywhere else bound
+    if not bound.everywhere:
+        return bound
+    return Address("::1" if ":" in bound.host else "127.0.0.1", bound.port)
 
 
 def _probe_url(url: str) -> None:

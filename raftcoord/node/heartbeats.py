@@ -34,7 +34,8 @@ class Heartbeats:
 
     def on_heartbeat(self, request: HeartbeatRequest, caller: Caller, answer: OnAnswer) -> None:
         """Record the heartbeats in an ``alive`` request."""
-        now, valid_until = self._time(), self._valid_until
+        now = self._time()
+        valid_until = self._valid_until
         for txid in request.txids:
             valid_until[txid] = now + _VALID_S
             valid_until.move_to_end(txid)

@@ -98,11 +98,13 @@ class LeaderHints:
 
         The broadcast also covers the case in which this node connected to the leader only after the election.
         """
-        now, busy_s = self._timers.time(), self._busy_s()
+        now = self._timers.time()
+        busy_s = self._busy_s()
         began, busy_before_s = self._began
         self._began = now, busy_s
         load = (busy_s - busy_before_s) / (now - began)
-        members, was_overloaded = self._replica.members, self._load.is_overloaded
+        members = self._replica.members
+        was_overloaded = self._load.is_overloaded
         self._load.add(load, 1 if members is None else len(members.members))
         if self._load.is_overloaded is not was_overloaded:
             what = (

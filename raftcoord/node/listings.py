@@ -133,7 +133,9 @@ def list_finished_span(ledger: Ledger) -> Pages:
     Decisions made during the scan do not affect it, because they are never older than the horizon.
     """
     damaged = [damage.txid.ms for damage in ledger.damages() if not damage.acknowledged_by]
-    since_ms, before_ms, still_open = ledger.lost_until_ms, min([ledger.horizon_ms, *damaged]), ledger.open_decisions()
+    since_ms = ledger.lost_until_ms
+    before_ms = min([ledger.horizon_ms, *damaged])
+    still_open = ledger.open_decisions()
     while portion := [decision.txid for decision in islice(still_open, _SCAN_BATCH_SIZE)]:
         before_ms = min(before_ms, min(portion).ms)
         yield

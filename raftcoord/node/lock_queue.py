@@ -68,7 +68,8 @@ class LockQueue:
         ``timeout_ms`` limits only the proposal. The response is a LockAnswer or an error. If the error is NotKnown, the
         request may have entered the lock's queue. Any other error means that the request is not queued.
         """
-        key, until = (command.lease, command.number), self._timers.time() + patience_ms / 1000
+        key = (command.lease, command.number)
+        until = self._timers.time() + patience_ms / 1000
         if self._table.ticket(*key) is not None:
             self._wait_after_barrier(key, until, answer, is_gone)
             return
@@ -119,7 +120,8 @@ class LockQueue:
         return LockAnswer(ticket.number, TicketState(ticket.state), ticket.token, why)
 
     def _describe_blockers(self, ticket: Ticket) -> str:
-        holders, advice = dict[str, str](), ""
+        holders = dict[str, str]()
+        advice = ""
         for name in ticket.names:
             for each in self._table.holders(name):
                 who = str(self._table.leases[each.lease])
@@ -170,7 +172,8 @@ class LockQueue:
         Normally, only the tickets in the lock table's ``settled`` list are checked. If a snapshot has replaced the
         table, ``settled`` is None, and every caller's ticket is checked.
         """
-        self._due, settled = None, self._table.settled
+        self._due = None
+        settled = self._table.settled
         if self._waiting:
             self._table.settled = []
         for key in tuple(self._waiting) if settled is None else settled:

@@ -85,7 +85,8 @@ class LockHandlers:
 
     def lock(self, request: LockRequest, caller: Caller, answer: OnAnswer) -> None:
         lease, number, names, shared, program, flow, ttl_ms, timeout_ms, wounds, is_transaction, inside = request
-        branches, now_ms = () if is_transaction else None, self._env.wall_ms()
+        branches = () if is_transaction else None
+        now_ms = self._env.wall_ms()
         if is_transaction:
             if shared or wounds:
                 raise LocalProtocolError("the locks of a transaction are exclusive: leave out shared and wound")
@@ -120,7 +121,8 @@ class LockHandlers:
     # -- listing and breaking -------------------------------------------------------------------------------------
 
     def list_locks(self, request: ListLocksRequest, caller: Caller, answer: OnAnswer) -> None:
-        table, portion = self._table, PageBuilder[LockRow](lambda row: row, self._bounds.listing_bytes_max)
+        table = self._table
+        portion = PageBuilder[LockRow](lambda row: row, self._bounds.listing_bytes_max)
         for ticket in table if request.name is None else table.queue(request.name):
             if len(portion.page.rows) == request.limit:
                 portion.page = Page(portion.page.rows, True)
@@ -158,7 +160,8 @@ class LockHandlers:
             if newest is None:
                 raise not_held_error(name)
             return False  # not an error, because the client repeats a refused request without ``newest``
-        is_free, undecided = False, self._table.undecided_holders(name)
+        is_free = False
+        undecided = self._table.undecided_holders(name)
         # An undecided transaction could still commit while another program holds the lock.
         for txid in [undecided[each.lease] for each in holders if each.lease in undecided]:
             reason = f"its lock {name!r} was broken by {who}: {why}"[: limits.REASON_LENGTH_MAX]

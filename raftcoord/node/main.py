@@ -242,7 +242,8 @@ def _check_ledger_identity(config: Config, name: str, consensus: Consensus) -> N
     That happens if the ledger's cluster id differs from the recorded id. It also happens if this node is the only
     member and has no data.
     """
-    record, cluster = known_members.read_record(config), consensus.ledger.cluster
+    record = known_members.read_record(config)
+    cluster = consensus.ledger.cluster
     if record is not None and cluster not in ("", record.cluster):
         raise ConfigError(
             f"the ledger in {config.node(name).data_dir} has the cluster id {cluster}, but {config.path} belongs to "

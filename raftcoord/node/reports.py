@@ -84,7 +84,8 @@ class Reports:
             elif calls := [
                 call for call in late if _may_be_prepared(name, call.txid, ledger, is_absent=name in absent)
             ]:
-                at, work = calls[0].at, OverdueWork(WorkKind.BRANCHES, "", len(calls), 0, False, "", str(calls[0].txid))
+                at = calls[0].at
+                work = OverdueWork(WorkKind.BRANCHES, "", len(calls), 0, False, "", str(calls[0].txid))
             else:
                 continue
             work = work._replace(age_ms=work.age_ms + int((now - at) * 1000), is_served=False)

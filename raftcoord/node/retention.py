@@ -132,7 +132,8 @@ class HorizonAdvancer:
         millisecond timestamp are always forgotten together.
         """
         self._timers.cancel(self._next_move)
-        horizon_ms, before_ms = self._replica.ledger.horizon_ms, self._goal_ms
+        horizon_ms = self._replica.ledger.horizon_ms
+        before_ms = self._goal_ms
         if before_ms <= horizon_ms or not self._replica.is_leader:
             return
         left = self._stored.txid_after(txid_lower_bound(horizon_ms), self._bounds.retire_rows_max)
@@ -150,7 +151,8 @@ class HorizonAdvancer:
         """
         offsets = sorted((offset for offset in self._clock_offsets() if offset is not None), reverse=True)
         reached_ms = self._env.wall_ms() + min(0, offsets[len(self._clock_offsets()) // 2])
-        ledger, before_ms = self._replica.ledger, reached_ms - self._retention_ms
+        ledger = self._replica.ledger
+        before_ms = reached_ms - self._retention_ms
         if before_ms < ledger.lost_until_ms:
             return ledger.horizon_ms
         return min(before_ms, ledger.horizon_ms + self._bounds.retire_step_ms_max) if ledger.horizon_ms else before_ms

@@ -16,7 +16,8 @@ def importing_node() -> Iterator[None]:
     PySyncObj imports that package if it is installed, for an encryption that raftcoord does not use.
     """
     modules = cast("dict[str, Any]", sys.modules)
-    is_hidden, was_enabled = modules.setdefault("cryptography", None) is None, gc.isenabled()
+    is_hidden = modules.setdefault("cryptography", None) is None
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield

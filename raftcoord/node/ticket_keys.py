@@ -50,7 +50,8 @@ class _Countdown:
 
     def replace(self, keys: Iterable[TicketKey]) -> None:
         """Keep only ``keys``. The lifetime of a key that is already present does not increase."""
-        now, before = self._timers.time(), self._ends_s
+        now = self._timers.time()
+        before = self._ends_s
         self._ends_s = {each[:2]: min(now + each.left_ms / 1000, before.get(each[:2], math.inf)) for each in keys}
 
     def list_valid(self) -> list[TicketKey]:

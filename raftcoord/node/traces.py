@@ -175,7 +175,8 @@ class Traces:
         if len(seen) >= _MERGE_THRESHOLD and not len(seen) & (len(seen) - 1):  # at each power of two
             seen[:] = _merge_events(seen)
         if self._past is not None:
-            branch, (step, text) = _get_branch(event), _STEP_FORMATS[kind]
+            branch = _get_branch(event)
+            (step, text) = _STEP_FORMATS[kind]
             times = sum(count for each, _, _, count in seen if type(each) is kind and _get_branch(each) == branch)
             self._past.record_step(event.txid, step, branch, now_ms, times, text(event))
 
@@ -271,7 +272,8 @@ class TraceHistory:
         self._flush_buffer()
 
         def search() -> RecordedTrace | None:
-            seen, leaders = self._db.find(txid), self._db.find(_LEADERS_KEY)
+            seen = self._db.find(txid)
+            leaders = self._db.find(_LEADERS_KEY)
             return None if seen is None or leaders is None else _build_trace(seen, leaders)
 
         def on_search_result(found: RecordedTrace | None, error: BaseException | None) -> None:
@@ -291,7 +293,8 @@ class TraceHistory:
 
     def _buffer_step(self, key: bytes, step: tuple[Any, ...], size: int) -> None:
         if self._bytes > BUFFER_BYTES_MAX:  # the disk cannot keep up
-            self._gathered, self._bytes = {}, 0
+            self._gathered = {}
+            self._bytes = 0
             self._thread.run(partial(self._db.skip_until, self._wall_ms()), _ignore_result)
         if not self._gathered:
             self._timers.cancel(self._next)
@@ -307,8 +310,10 @@ class TraceHistory:
         self._next = self._timers.call_after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
 
     def _flush_buffer(self) -> None:
-        gathered, until_ms = self._gathered, self._wall_ms()
-        self._gathered, self._bytes = {}, 0
+        gathered = self._gathered
+        until_ms = self._wall_ms()
+        self._gathered = {}
+        self._bytes = 0
         self._is_writing = True
         self._thread.run(lambda: self._db.write(gathered, until_ms), self._on_written)
 

@@ -62,9 +62,12 @@ class Authenticator:
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""
-        stamps, tokens = self._stat_files(), self._load_tokens()
+        stamps = self._stat_files()
+        tokens = self._load_tokens()
         self.keyring.reload()
-        self._loaded, self._tokens, self.keyring.last_error = stamps, tokens, ""
+        self._loaded = stamps
+        self._tokens = tokens
+        self.keyring.last_error = ""
 
     def check(self, proof: VerifiedIdentity | None, token: str) -> None:
         """Raise NotTrusted if a caller's credentials are no longer valid.

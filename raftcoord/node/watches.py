@@ -72,7 +72,9 @@ class OutcomeWatchers:
     # -- one transaction ------------------------------------------------------------------------------------------
 
     def await_outcome(self, request: operations.AwaitRequest, caller: Caller, answer: OnAnswer) -> None:
-        txid, replica, deadline = request.txid, self._replica, self._deadline(request.timeout_ms)
+        txid = request.txid
+        replica = self._replica
+        deadline = self._deadline(request.timeout_ms)
 
         def found() -> None:
             undecided = outcome_queries.undecided_status(replica.applied_term, replica.applied_index)
@@ -92,7 +94,8 @@ class OutcomeWatchers:
 
     def watch(self, request: operations.WatchRequest, caller: Caller, answer: OnAnswer) -> None:
         after, prefix, timeout_ms = request
-        replica, deadline = self._replica, self._deadline(timeout_ms)
+        replica = self._replica
+        deadline = self._deadline(timeout_ms)
         if after is None:
             answer(WatchPage(replica.applied_index, replica.applied_index, []))
             return
@@ -141,7 +144,8 @@ class OutcomeWatchers:
 
     def _list_outcomes(self, after: int, prefix: str) -> Pages:
         """Return the outcomes after index ``after``, as many as fit into one response."""
-        replica, bounds = self._replica, self._bounds
+        replica = self._replica
+        bounds = self._bounds
         begin = upto = max(after, replica.position().log_first)
         found: list[WatchedOutcome] = []
         size = looked_at = 0
@@ -185,7 +189,8 @@ class OutcomeWatchers:
     # -- transactions in flight -----------------------------------------------------------------------------------
 
     def in_flight(self, request: operations.InFlightRequest, caller: Caller, answer: OnAnswer) -> None:
-        after, names = request.after, frozenset(request.branches)
+        after = request.after
+        names = frozenset(request.branches)
         if after is None:
             self._run_listing(caller, self._list_open_decisions(names), answer)
             return
@@ -221,7 +226,8 @@ class OutcomeWatchers:
 
         Raises Overloaded if there are more than _ROWS_MAX.
         """
-        upto, found = self._replica.applied_index, list[WatchedOutcome]()
+        upto = self._replica.applied_index
+        found = list[WatchedOutcome]()
         for number, decision in enumerate(self._replica.ledger.open_decisions(), 1):
             if not names.isdisjoint(decision.outstanding) and _may_be_partly_applied(decision, names):
                 found.append(_to_outcome(decision))
@@ -240,7 +246,9 @@ class OutcomeWatchers:
         The listing fails if part of the log range was compacted, or if there are too many decisions. A failed listing
         returns an empty page whose ``after`` field differs from the requested index.
         """
-        upto, found, looked_at = self._replica.applied_index, list[WatchedOutcome](), 0
+        upto = self._replica.applied_index
+        found = list[WatchedOutcome]()
+        looked_at = 0
         for index in range(after + 1, upto + 1):
             entry = self._replica.applied_entry(index)
             if entry is None or len(found) > _ROWS_MAX:

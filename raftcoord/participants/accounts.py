@@ -234,7 +234,8 @@ class AccountsFile:
             return _corruption_message(
                 self.path, f"table 'prepared' has the key {str(raw)[:40]!r}, which is not a txid"
             )
-        txid, cluster = raw[:16].hex(), raw[16:].hex() or self.read_meta("cluster").decode("ascii", "replace")
+        txid = raw[:16].hex()
+        cluster = raw[16:].hex() or self.read_meta("cluster").decode("ascii", "replace")
         return (
             f"the prepared branch of transaction {txid} in {self.path} is damaged (CRC mismatch). To repair it, get "
             f"the outcome from {describe_cluster(self.read_cluster_name(cluster), cluster)}, "

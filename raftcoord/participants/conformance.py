@@ -137,7 +137,8 @@ class ParticipantConformance:
     def test_a_yes_is_listed_as_prepared_until_its_outcome(self, tmp_path: Path) -> None:
         """Obligation 1: ``prepared`` lists a branch from its yes vote until its outcome."""
         for subject in self._iter_participants_under_test(tmp_path):
-            done, undone = TxId.new(), TxId.new()
+            done = TxId.new()
+            undone = TxId.new()
             subject.must_prepare(done, self.good_payload(1))
             subject.must_prepare(undone, self.good_payload(2))
             require(subject.prepared() == {done, undone}, 1, "prepared() does not list every branch that voted yes")
@@ -148,7 +149,8 @@ class ParticipantConformance:
     def test_a_prepared_branch_does_not_end_with_time(self, tmp_path: Path) -> None:
         """Obligations 1 and 2: a prepared branch does not expire."""
         for subject in self._iter_participants_under_test(tmp_path):
-            txid, before = TxId.new(), subject.observe()
+            txid = TxId.new()
+            before = subject.observe()
             subject.must_prepare(txid, self.good_payload(1))
             prepared = subject.observe()
             with self.later():
@@ -163,7 +165,8 @@ class ParticipantConformance:
     def test_a_commit_takes_effect_and_lasts(self, tmp_path: Path) -> None:
         """Obligation 3: the effect is visible after the commit, and survives a crash."""
         for subject in self._iter_participants_under_test(tmp_path):
-            txid, before = TxId.new(), subject.observe()
+            txid = TxId.new()
+            before = subject.observe()
             subject.must_prepare(txid, self.good_payload(1))
             is_visible = subject.observe() != before
             require(
@@ -235,7 +238,8 @@ class ParticipantConformance:
     def test_a_prepared_txid_with_another_payload_is_refused(self, tmp_path: Path) -> None:
         """Obligation 6: a repeated prepare with a different payload gets a no vote."""
         for number, subject in enumerate(self._iter_participants_under_test(tmp_path)):
-            txid, alone = TxId.new(), self._observe_single_commit(tmp_path / f"alone{number}")
+            txid = TxId.new()
+            alone = self._observe_single_commit(tmp_path / f"alone{number}")
             subject.must_prepare(txid, self.good_payload(1))
             vote = subject.prepare(txid, self.good_payload(2))
             require(
@@ -249,7 +253,8 @@ class ParticipantConformance:
     def test_repeated_outcomes_change_nothing(self, tmp_path: Path) -> None:
         """Obligation 6: ``commit`` and ``abort`` are idempotent."""
         for subject in self._iter_participants_under_test(tmp_path):
-            done, undone = TxId.new(), TxId.new()
+            done = TxId.new()
+            undone = TxId.new()
             subject.must_prepare(done, self.good_payload(1))
             subject.must_prepare(undone, self.good_payload(2))
             subject.commit(done)
@@ -262,7 +267,8 @@ class ParticipantConformance:
     def test_a_finished_txid_never_runs_again(self, tmp_path: Path) -> None:
         """Obligation 6: preparing a finished txid gets a no vote."""
         for subject in self._iter_participants_under_test(tmp_path):
-            done, undone = TxId.new(), TxId.new()
+            done = TxId.new()
+            undone = TxId.new()
             subject.must_prepare(done, self.good_payload(1))
             subject.commit(done)
             subject.must_prepare(undone, self.good_payload(2))
@@ -276,7 +282,8 @@ class ParticipantConformance:
     def test_a_bad_payload_is_a_no_with_a_reason(self, tmp_path: Path) -> None:
         """Obligation 7: an invalid payload gets a no vote with a reason."""
         for subject in self._iter_participants_under_test(tmp_path):
-            txid, before = TxId.new(), subject.observe()
+            txid = TxId.new()
+            before = subject.observe()
             try:
                 vote = subject.prepare(txid, self.bad_payload())
             except Exception as error:
@@ -361,7 +368,8 @@ class ParticipantConformance:
 
     def test_participant_recovers_from_store_outage(self, tmp_path: Path) -> None:
         """Obligation 11: the participant reports a store outage, and recovers without a restart."""
-        directory, txid = tmp_path / "outage", TxId.new()
+        directory = tmp_path / "outage"
+        txid = TxId.new()
         directory.mkdir()
         subject = ParticipantUnderTest(self, directory, crashing=False)
         try:
@@ -394,13 +402,14 @@ class ParticipantConformance:
     def test_a_batch_answers_each_request_once_and_lets_none_spoil_another(self, tmp_path: Path) -> None:
         """``run`` returns one reply to each request, and a failed one does not affect the others."""
         for subject in self._iter_participants_under_test(tmp_path):
-            good, bad, unknown, dead = TxId.new(), TxId.new(), TxId.new(), TxId.new()
+            good = TxId.new()
+            bad = TxId.new()
+            unknown = TxId.new()
+            dead = TxId.new()
             subject.restart_if_crashing()  # it can take longer than patience_s
             deadline_ms = int((time.time() + self.patience_s) * 1000)
-            prepare, other = (
-                Prepare(good, self.good_payload(1), deadline_ms),
-                Prepare(bad, self.bad_payload(), deadline_ms),
-            )
+            prepare = Prepare(good, self.good_payload(1), deadline_ms)
+            other = Prepare(bad, self.bad_payload(), deadline_ms)
             batch: list[Request] = [prepare, other, Commit(unknown), Abort(dead), Commit(good)]
             replies = subject.run(batch, restarts=False)
             require(
@@ -429,7 +438,8 @@ class ParticipantConformance:
         """Obligation 3: a commit survives SIGKILL."""
         txid = TxId.new()
         subject = self._restart_after_kill(tmp_path, [("prepare", txid, self.good_payload(1)), ("commit", txid, None)])
-        seen, expected = subject.observe(), self._observe_single_commit(tmp_path / "alone")
+        seen = subject.observe()
+        expected = self._observe_single_commit(tmp_path / "alone")
         require(seen == expected, 3, "the effect of a commit was lost after kill -9")
         subject.drop()
 
@@ -464,7 +474,8 @@ class ParticipantConformance:
     def _observe_single_commit(self, directory: Path) -> object:
         """Return the result of observe() for a new participant that has committed only good_payload(1)."""
         directory.mkdir()
-        subject, txid = ParticipantUnderTest(self, directory, crashing=False), TxId.new()
+        subject = ParticipantUnderTest(self, directory, crashing=False)
+        txid = TxId.new()
         subject.must_prepare(txid, self.good_payload(1))
         subject.commit(txid)
         try:

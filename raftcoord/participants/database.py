@@ -140,7 +140,8 @@ class DatabaseBacked(ManagedParticipant):
 
     def name_cluster(self, name: str, cluster: str) -> None:
         """Store the id of the cluster ``name``, unless an id is already stored."""
-        records, identity = self._records.for_cluster(name), self.identity()
+        records = self._records.for_cluster(name)
+        identity = self.identity()
         self._sessions.retry(lambda session: records.store_cluster_id(session, identity, validate_cluster_id(cluster)))
 
     def count_prepared(self) -> Mapping[str, int]:
@@ -150,7 +151,8 @@ class DatabaseBacked(ManagedParticipant):
 
     @property
     def _records(self) -> Records:
-        records, cluster = Records(self._name), self._current_call.cluster
+        records = Records(self._name)
+        cluster = self._current_call.cluster
         return records.for_cluster(cluster) if cluster else records
 
     def prepared(self) -> Collection[TxId]:

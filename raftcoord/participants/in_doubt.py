@@ -122,7 +122,9 @@ class InDoubtBranches:
             if branch.coordinator is coordinator and branch.resolve_at > resolve_at:
                 branch.resolve_at = resolve_at
                 if branch.runs:
-                    branch.coordinator, branch.runs, branch.query_count = None, False, 0
+                    branch.coordinator = None
+                    branch.runs = False
+                    branch.query_count = 0
                 if branch.query_at > resolve_at and not branch.open:
                     branch.query_at = resolve_at
                     self._schedule_query(resolve_at, txid)
@@ -131,7 +133,9 @@ class InDoubtBranches:
         """Record that ``coordinator`` is running the transaction, and extend the wait for its decision."""
         branch = self._doubts.get(txid)
         if branch is not None and branch.coordinator is not PROGRAM:
-            branch.coordinator, branch.runs, branch.resolve_at = coordinator, True, now + COORDINATOR_TIMEOUT_S
+            branch.coordinator = coordinator
+            branch.runs = True
+            branch.resolve_at = now + COORDINATOR_TIMEOUT_S
 
     def record_not_running(self, txid: TxId, node: object, now: float) -> None:
         """Record that ``node`` is not running the transaction ``txid``.
@@ -140,7 +144,8 @@ class InDoubtBranches:
         """
         branch = self._doubts.get(txid)
         if branch is not None and branch.coordinator is node and branch.runs:
-            branch.runs, branch.resolve_at = False, now
+            branch.runs = False
+            branch.resolve_at = now
 
     def record_failure(self, txid: TxId, error: str, now: float) -> None:
         """Record why the branch cannot be finished."""

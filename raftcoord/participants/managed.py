@@ -148,7 +148,8 @@ class ManagedParticipant(SeveralClusters):
         for phase, name in self._functions.items():
             if name == "commit":  # steps have no commit function
                 continue
-            function, parameters = getattr(self, name), [self._first_parameter, "payload"]
+            function = getattr(self, name)
+            parameters = [self._first_parameter, "payload"]
             if phase is Prepare or not callable(function):
                 check_parameters(function, parameters)
             else:
@@ -343,7 +344,8 @@ class ManagedParticipant(SeveralClusters):
 
         If the function exceeds its time limit, a warning is logged and the session's socket, if any, is closed.
         """
-        name, limit_s = self._functions[type(request)], self._time_limit_s(request)
+        name = self._functions[type(request)]
+        limit_s = self._time_limit_s(request)
         can_stop = session is not None and session.fileno() >= 0
         until = monotonic() + limit_s
         try:

@@ -235,7 +235,8 @@ class ThreadSessions:
         for delay_s in delays_s:
             if delay_s:  # even sleep(0) lets other threads run first
                 time.sleep(delay_s)
-            session, succeeded = self.get_session(), False
+            session = self.get_session()
+            succeeded = False
             try:
                 with self._sqlite_lock:
                     result = work(session)
@@ -477,7 +478,8 @@ class Records:
                 found += [txid for (txid,) in _read(session, sql).rows]
             if not found:
                 return
-            last, listed = max(found), "', '".join(found)
+            last = max(found)
+            listed = "', '".join(found)
             write(
                 session,
                 session.database.statements.own.begin,

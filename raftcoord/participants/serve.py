@@ -187,7 +187,8 @@ def serve_in_thread(
         serve_in_thread(lambda: Stock("stock", "redis://localhost"), "stock")
     """
     _check_participant(participant)
-    clusters, stopping = _resolve_clusters(name, config, credentials), threading.Event()
+    clusters = _resolve_clusters(name, config, credentials)
+    stopping = threading.Event()
     can_restart = not isinstance(participant, Participant)
     files: set[Path] = set()
 
@@ -274,7 +275,8 @@ def _run_with_restarts(
 ) -> None:
     """Serve the participant until ``stop`` is set. Without ``stop``, serve until SIGTERM or SIGINT."""
     _check_participant(given)
-    store, names = f"the database of participant {name}", [each.name for each in clusters]
+    store = f"the database of participant {name}"
+    names = [each.name for each in clusters]
     created = ExitStack()
 
     def start() -> list[Participant]:

@@ -138,7 +138,8 @@ class RemoteStep(_Step):
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Record the branch, call ``do``, and record its result."""
-        key, call = self._provider_txid(txid), self._current_call
+        key = self._provider_txid(txid)
+        call = self._current_call
         request = Prepare(txid, payload, call.deadline_ms or wall_ms() + limits.TIMEOUT_MS_MAX)
         call.begun = None
         try:
@@ -164,7 +165,8 @@ class RemoteStep(_Step):
         return error  # after one task's VoteNo, the calls of the other tasks still need their undo
 
     def _run_step_and_store_result(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
-        txid, place = request.txid, (self._current_call.cluster, request.txid)
+        txid = request.txid
+        place = (self._current_call.cluster, request.txid)
         try:
             returned = self._call_user_function(None, request, key, self._stored_arguments(request, begun)[0])
             self._unstored_results[place] = returned
@@ -194,7 +196,9 @@ class RemoteStep(_Step):
 
     def abort(self, txid: TxId) -> None:
         """Call ``undo`` and record the abort. Both are repeated if another instance changes the branch in between."""
-        key, request, place = self._provider_txid(txid), Abort(txid), (self._current_call.cluster, txid)
+        key = self._provider_txid(txid)
+        request = Abort(txid)
+        place = (self._current_call.cluster, txid)
         while True:
             state, text = self._find_branch(txid)
             if state is not BranchState.PREPARED:
@@ -213,7 +217,8 @@ class RemoteStep(_Step):
 
     def prepared(self) -> Collection[TxId]:
         """Return the txids of all prepared branches, and discard unsaved results of branches finished elsewhere."""
-        cluster, before = self._current_call.cluster, tuple(self._unstored_results)
+        cluster = self._current_call.cluster
+        before = tuple(self._unstored_results)
         found = super().prepared()
         for place in before:
             if place[0] == cluster and place[1] not in found:

@@ -133,7 +133,8 @@ def _require_unknown_fields_forbidden(kind: type, is_strict: bool, what: str) ->
 
 def _make_reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
     """Build the reader for a type annotation. ``known`` caches dataclass readers, which allows recursive types."""
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     if kind in _PRIMITIVE_CHECKS:
         return _make_primitive_reader(*_PRIMITIVE_CHECKS[kind])
     if kind in _TEXT_PARSERS:

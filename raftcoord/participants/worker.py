@@ -522,7 +522,8 @@ class Worker:
 
     def _record_reply(self, request: Request, reply: Reply, conn: Connection | None, is_call: bool) -> None:
         """Update the in-doubt branches and the metrics after a reply from the participant."""
-        txid, tally = request.txid, self.tally
+        txid = request.txid
+        tally = self.tally
         if isinstance(reply, Vote):
             tally.votes[reply.kind] += 1
         if isinstance(reply, StoreUnavailable | StorageError) and not isinstance(reply, DatabaseBusy):
@@ -603,7 +604,8 @@ class Worker:
 
     def _report_store_health(self) -> None:
         """Log the start and the end of an outage of the participant's store, and report both to the nodes."""
-        trouble, now = self._state_trouble(), asyncio.get_running_loop().time()
+        trouble = self._state_trouble()
+        now = asyncio.get_running_loop().time()
         if trouble and self._outage_since is None:
             _log.warning("participant %s is waiting for its store: %s", self._label, sanitize(trouble))
             self._outage_since = now
@@ -615,12 +617,14 @@ class Worker:
             self._send_health_report()
 
     def _send_health_report(self) -> None:
-        report, now = ReportRequest(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
+        report = ReportRequest(self._name, 2 * self._hello["instance"])
+        now = asyncio.get_running_loop().time()
         if self._outage_since is not None:
             why = sanitize_error(self._state_trouble())
             report = report._replace(trouble=why, trouble_ms=int((now - self._outage_since) * 1000))
         if late := self._doubts.overdue_errors(now):
-            oldest, error = min(late), sanitize_error(next(filter(None, late.values()), ""))
+            oldest = min(late)
+            error = sanitize_error(next(filter(None, late.values()), ""))
             age_ms = max(0, self._env.wall_ms() - oldest.ms)
             work = OverdueWork(WorkKind.BRANCHES, "", len(late), age_ms, True, error, str(oldest))
             report = report._replace(overdue=(work,))
@@ -650,7 +654,8 @@ class Worker:
             self._report_outage_or_raise(error)
             self._set_timer("sweep", loop.time() + OUTAGE_SWEEP_INTERVAL_S, self._request_sweep)
             return
-        self._store_error, now = "", loop.time()
+        self._store_error = ""
+        now = loop.time()
         for txid in sorted(before - prepared):
             self._doubts.drop(txid)
         # Skip branches whose prepare is still running. Their deadline is set when the prepare completes.

@@ -205,7 +205,8 @@ class AckBatcher:
         gather_s, idle_s = (0.0, 0.0) if is_inline else (BATCH_DELAY_S, IDLE_TIMEOUT_S)
         while self._gathered and self._sending.acquire(blocking=False):
             try:
-                ends_at, has_backlog = 0.0, False
+                ends_at = 0.0
+                has_backlog = False
                 while True:
                     if not self._gathered and monotonic() >= ends_at:
                         break

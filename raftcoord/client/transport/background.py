@@ -37,7 +37,8 @@ class BackgroundLoop:
     def run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Run ``call`` in the background loop, and wait for its result."""
         # A concurrent Future keeps its lock if its waiter is interrupted, and would then block the loop permanently.
-        is_done, tasks = Event(), list[asyncio.Task[_T]]()
+        is_done = Event()
+        tasks = list[asyncio.Task[_T]]()
 
         def start(work: Coroutine[Any, Any, _T]) -> None:
             tasks.append(asyncio.create_task(work))

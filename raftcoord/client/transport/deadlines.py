@@ -104,7 +104,8 @@ class Deadlines:
         self._timer = self._loop.call_at(due, self._expire_overdue_calls)
 
     def _expire_overdue_calls(self) -> None:
-        self._timer, self._due = None, math.inf
+        self._timer = None
+        self._due = math.inf
         now = self._loop.time()
         self._time_out_calls([exchange for exchange in self._waiting if exchange.deadline <= now])
         if self._waiting:
@@ -115,7 +116,8 @@ class Deadlines:
         now = self._loop.time()
         mute = []
         for exchange in tuple(self._waiting):
-            conn, began = exchange.conn, exchange.began
+            conn = exchange.conn
+            began = exchange.began
             if now - began >= QUIET_S and exchange.must_leave and exchange.must_leave(began, exchange.deadline):
                 exchange(ISOLATED, None)
             if now - conn.heard_at < QUIET_S:

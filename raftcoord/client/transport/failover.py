@@ -90,7 +90,8 @@ class Call(Generic[A]):
 
     def params(self, duration_s: float, version: int) -> tuple[Any, ...]:
         """Return the parameters for a node that supports ``version``, with a timeout of ``duration_s``."""
-        at, params = self._timeout_at, self._params
+        at = self._timeout_at
+        params = self._params
         if version < DIGESTS_VERSION and self._digest_at is not None:
             if len(params) > self._digest_at + 1:
                 raise NotYet(
@@ -106,6 +107,7 @@ class Call(Generic[A]):
 
     def send(self, nodes: Nodes, link: Link, conn: Any, now: float, duration_s: float) -> Awaitable[Any]:
         """Send the request over ``conn`` once. The awaited value is the result or an RpcError."""
+        check = must_leave if self.operation.repeatable else must_hand_over
         can_leave = self.operation.repeatable or self.operation in (SUBMIT, SAGA)
         return link.send_request(
             conn,
@@ -113,7 +115,7 @@ class Call(Generic[A]):
             self.params(duration_s, link.version),
             now + duration_s + RESPONSE_MARGIN_S,
             self.mute_s,
-            partial(must_leave if self.operation.repeatable else must_hand_over, nodes, link) if can_leave else None,
+            partial(check, nodes, link) if can_leave else None,
         )
 
     def decode_response(self, result: Any) -> A:
@@ -218,7 +220,8 @@ class Failover:
                 return link, reply
             self.handle_failure(link, reply)
             if reply is codes.ISOLATED:  # begin again with the node that has a majority
-                self._links, position = self._nodes.failover_order(link), -1
+                self._links = self._nodes.failover_order(link)
+                position = -1
         raise self._make_final_error()
 
     def handle_failure(self, link: Link, failure: RpcError) -> None:

@@ -51,7 +51,8 @@ class LoopRequests(ClusterRequests):
 
         Raises LocalProtocolError if the client is closed or bound to another loop.
         """
-        loop, settings = asyncio.get_running_loop(), self._settings
+        loop = asyncio.get_running_loop()
+        settings = self._settings
         if self.loop is loop:
             return loop
         if self._is_closed:

@@ -122,7 +122,8 @@ class Nodes:
         If the nodes report several ids and none has a majority, the client closes the connections. It tries to choose
         again when it reconnects.
         """
-        links, now = self.links, self.runtime.time()
+        links = self.links
+        now = self.runtime.time()
         self._asking_since = min(self._asking_since, now)
 
         def find_majority_ids() -> list[str]:
@@ -160,7 +161,8 @@ class Nodes:
 
     def next_round_robin(self, now: float) -> Link:
         """Switch to the next connected and responsive node, and return its link."""
-        links, in_use = self.links, self.in_use
+        links = self.links
+        in_use = self.in_use
         at = links.index(in_use) + 1 if in_use in links else 0
         for link in (*links[at:], *links[:at]):
             if link.ready is not None and link.suspect_until <= now:

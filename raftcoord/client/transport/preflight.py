@@ -72,7 +72,8 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
     link.update_clock(info, runtime.time())
     if not info.get("leader"):
         return Unavailable(f"{link}: the node has no leader")
-    wall_ms, horizon_ms = info.get("wall_ms"), info.get("horizon_ms")
+    wall_ms = info.get("wall_ms")
+    horizon_ms = info.get("horizon_ms")
     if type(wall_ms) is int and txid.ms > wall_ms + link.clocks.future_ms_max:
         return FutureTxid(
             f"the transaction was not started, because this machine's clock is {(txid.ms - wall_ms) // 1000} s ahead "

@@ -168,8 +168,10 @@ class RequestExecutor:
         That node stays the only one to ask the participants, because a second run could get other votes. The client
         carries its proposal to the majority. A submit that still waits for its locks moves to another node instead.
         """
-        runtime, txid = self._nodes.runtime, request.txid
-        heard_at, ticket = runtime.time(), 0
+        runtime = self._nodes.runtime
+        txid = request.txid
+        heard_at = runtime.time()
+        ticket = 0
         while lost.failure is codes.ISOLATED and runtime.time() < min(deadline, heard_at + SUBMIT_PING_TIMEOUT_S):
             try:
                 found = HandOver(is_running=False, ticket=ticket)  # a node hands a ticket over only once
@@ -186,7 +188,9 @@ class RequestExecutor:
                     break
                 await runtime.sleep(_POLL_S)
             except RequestInDoubt as again:
-                lost, heard_at, ticket = again, runtime.time(), 0
+                lost = again
+                heard_at = runtime.time()
+                ticket = 0
             except (TxidUsed, ForgottenTxid):
                 break
             except RaftcoordError:  # the first node may still record the outcome
@@ -209,7 +213,8 @@ class RequestExecutor:
 
     async def wait_for_acks(self, txid: TxId, waiting: set[str], seconds: float) -> None:
         """Wait up to ``seconds`` for the branches in ``waiting`` to apply the outcome, and remove those that have."""
-        nodes, runtime = self._nodes, self._nodes.runtime
+        nodes = self._nodes
+        runtime = self._nodes.runtime
         until = runtime.time() + seconds
         while not nodes.is_closed and (left_s := until - runtime.time()) > 0:
             with suppress(RaftcoordError):
@@ -270,7 +275,8 @@ class RequestExecutor:
         return as_answer(checked, await self.ask(operations.RESOLVE_BRANCH, (checked, branch), timeout))
 
     async def outcome(self, txid: TxId | str, timeout: float) -> Answer:
-        checked, deadline = fields.validate_txid(txid), self._nodes.runtime.time() + fields.validate_seconds(timeout)
+        checked = fields.validate_txid(txid)
+        deadline = self._nodes.runtime.time() + fields.validate_seconds(timeout)
         status: TxnStatus | None = None
         while status is None or status.state is State.UNDECIDED:
             left = min(deadline - self._nodes.runtime.time(), timeout)  # rounding could exceed the longest timeout
@@ -318,7 +324,9 @@ class RequestExecutor:
 
     async def find_unserved(self, databases: Collection[str], seconds: float) -> list[str] | None:
         """Return those of ``databases`` that have no resolver, or None if the node in use cannot tell yet."""
-        link, now, silent_s = self._nodes.in_use, self._nodes.runtime.time(), limits.REPORT_SILENT_MS / 1000
+        link = self._nodes.in_use
+        now = self._nodes.runtime.time()
+        silent_s = limits.REPORT_SILENT_MS / 1000
         if link.ready is None or link.served is None:
             return None
         if now - link.connected_at < silent_s and all(name in link.served for name in databases):

@@ -128,7 +128,8 @@ class SideChannel:
 
         ``is_enough`` is also called for responses that arrive after this method has returned.
         """
-        deadline, is_done = self._runtime.time() + seconds, threading.Event()
+        deadline = self._runtime.time() + seconds
+        is_done = threading.Event()
 
         async def ask(link: Link) -> None:
             with suppress(RaftcoordError):
@@ -149,7 +150,9 @@ class SideChannel:
                 self._beating.release()
 
     async def _send_heartbeats_until_idle(self) -> None:
-        runtime, idle_ticks, next_at = self._nodes.runtime, 0, 0.0
+        runtime = self._nodes.runtime
+        idle_ticks = 0
+        next_at = 0.0
         while idle_ticks < _IDLE_TICKS_MAX and not self._is_closed:
             await runtime.sleep(_HEARTBEAT_TICK_S)
             now = runtime.time()

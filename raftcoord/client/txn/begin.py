@@ -39,7 +39,8 @@ async def begin_branch(
     ``usual`` has the timeouts that new connections are expected to have, keyed by resource. This function updates it,
     and sets ``wanted.own``.
     """
-    connection, leads_to = get_connection_cache(session), (gid.cluster, session.branch)
+    connection = get_connection_cache(session)
+    leads_to = (gid.cluster, session.branch)
     place = connection.places.get(leads_to)
     is_new = place is None
     wanted.own = usual.get(session.branch) if is_new else connection.limits
@@ -79,7 +80,9 @@ async def _begin(
 
     SQLite's busy timeout would block the event loop, and with it the transaction that holds the lock.
     """
-    began, has_entered, failures = io.time(), False, 0
+    began = io.time()
+    has_entered = False
+    failures = 0
     while True:
         try:
             if not has_entered:

@@ -175,7 +175,8 @@ class ParticipantCalls:
 
         Retrying is safe, because a participant that has already prepared only repeats its yes vote.
         """
-        io, began = self._io, self._io.time()
+        io = self._io
+        began = self._io.time()
         lost: list[str] = []
         while True:
             used_s = io.time() - began if lost else 0.0

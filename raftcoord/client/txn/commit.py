@@ -223,7 +223,8 @@ class CommitProtocol:
 
         ``is_local`` is set before ``must_record`` is read. This prevents a race with the coordinator's ``txid``.
         """
-        tx, writers = self._tx, self._writers
+        tx = self._tx
+        writers = self._writers
         tx.is_local = not writers or (len(writers) == 1 and writers[0].session.dialect.commits_alone)
         if tx.must_record:
             tx.is_local = False
@@ -327,7 +328,8 @@ class CommitProtocol:
         if not outcome.committed:
             await tx.roll_back_all()
             outcome.raise_if_aborted()
-        writers, reach = self._writers, _make_failure_hook(tx, "commit")
+        writers = self._writers
+        reach = _make_failure_hook(tx, "commit")
         last = [each for each in writers if each is tx.home.last_branch_to_commit] if tx.home is not None else []
         first = [each for each in writers if each not in last] if last else writers
         await start_all(self._io, first, self._commit_prepared, reach)
@@ -373,7 +375,8 @@ class CommitProtocol:
         tx = self._tx
         if reach := _make_failure_hook(tx, "commit"):
             await reach("before", branch)
-        session, patience_s = branch.session, self._io.time_limit_s()
+        session = branch.session
+        patience_s = self._io.time_limit_s()
         try:
             _check_deadline(tx)
             self._progress = CommitProgress.COMMITTING_ALONE

@@ -209,7 +209,8 @@ class TransactionBlock:
         is responsible for undoing them.
         """
         home = self._home_branch()
-        request, failure = home.request, error
+        request = home.request
+        failure = error
         try:
             await (self._commit() if is_ok else self._abandon(error))
             if is_ok and request.join is None:

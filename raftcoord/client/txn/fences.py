@@ -39,7 +39,8 @@ class Fences:
                 raise LockLost(f"the lock {lock!r} was released or lost after this transaction called fence()")
             return
         passed[lock] = token
-        name, database = branch.gid.branch, branch.session.database
+        name = branch.gid.branch
+        database = branch.session.database
         if branch not in self._schemas:
             self._schemas[branch] = branch.place or await self._io.run(branch.session, find_table_prefix(database))
         newest = await self._io.run(

@@ -102,7 +102,9 @@ class TransactionLocks:
     async def acquire(self, requests: ClusterRequests, txid: TxId, left: Callable[[], float]) -> None:
         """Acquire the locks for a client-coordinated transaction. Raises NotLocked once ``left()`` reaches zero."""
         ttl_ms = min(to_milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
-        lease, flow, called = str(txid), self._flow.number, ", ".join(self.names)
+        lease = str(txid)
+        flow = self._flow.number
+        called = ", ".join(self.names)
         args = (lease, self._new_number(), self.names, False, self._program, flow, ttl_ms, False, True)
         while True:
             answer: LockAnswer = await requests.ask(operations.LOCK, *args, seconds=left())

@@ -29,7 +29,8 @@ _log: Final = logging.getLogger("raftcoord.client")
 
 async def warn_of_missing_resolver(tx: ClientCoordinator, databases: Collection[str]) -> None:
     """Log a warning if one of ``databases`` has no resolver. Each client checks until it has one clear result."""
-    settings, names = tx.services.settings, None
+    settings = tx.services.settings
+    names = None
     settings.resolver_check_at = math.inf
     if settings.stop_resolver or (settings.supervisor and settings.resources) or settings.is_simulated:
         return

@@ -341,7 +341,8 @@ async def _resolve_failure(request: Request, error: Exception) -> tuple[Exceptio
     try:
         stored = await request.call(request.load_result_after_failure, error, make_abort_reason(error).reason)
     except RequestInProgress as in_progress:
-        error, stored = in_progress, None
+        error = in_progress
+        stored = None
     return request.doubt or error, stored
 
 

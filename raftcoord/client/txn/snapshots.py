@@ -119,7 +119,9 @@ class SnapshotCoordinator:
             raise
 
     async def _retry_until_consistent(self) -> None:
-        torn_before, repeats, reader = None, 0, str(TxId.new())
+        torn_before = None
+        repeats = 0
+        reader = str(TxId.new())
         for tries in itertools.count(1):
             torn, why = await self._take_snapshots()
             if not why:
@@ -198,7 +200,8 @@ class SnapshotCoordinator:
         for txid, names in wanted.items():
             missing = names.intersection(self._names).difference(shown[txid])
             if shown[txid] and missing:
-                where, not_there = ", ".join(shown[txid]), ", ".join(sorted(missing))
+                where = ", ".join(shown[txid])
+                not_there = ", ".join(sorted(missing))
                 return txid, f"transaction {txid} is committed in {where}, but not yet in {not_there}"
         return None, ""
 

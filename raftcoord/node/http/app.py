@@ -331,7 +331,8 @@ class _HttpHandlers:
     async def _call_node(
         self, operation: Operation[Any, Any], request: Any, patience_s: float, principal: Principal | None = None
     ) -> Any:
-        caller, handle = HttpCaller(principal), self._served[operation.name].handle
+        caller = HttpCaller(principal)
+        handle = self._served[operation.name].handle
 
         def query(answer: OnAnswer) -> None:
             def on_answer(value: Any) -> None:
@@ -366,7 +367,8 @@ async def _await_unless_disconnected(request: Request, answering: Coroutine[Any,
         while (await request.receive())["type"] != "http.disconnect":
             pass
 
-    answer, leaving = asyncio.ensure_future(answering), asyncio.ensure_future(wait_for_disconnect())
+    answer = asyncio.ensure_future(answering)
+    leaving = asyncio.ensure_future(wait_for_disconnect())
     try:
         await asyncio.wait((answer, leaving), return_when=asyncio.FIRST_COMPLETED)
         if not answer.done():
@@ -410,7 +412,8 @@ def _error_response(error: Any, status: int = 0) -> Response:
     if codes.needs_action_before_retry(rpc_error):
         status = 409  # retrying does not help
     if isinstance(error, ForgottenTxid):  # it may have run before, so this must not look like a refusal
-        body["error"], status = "forgotten", 410
+        body["error"] = "forgotten"
+        status = 410
     status = status or _HTTP_STATUS_BY_CODE.get(rpc_error.code, 500)
     return JSONResponse(body, status, {"Retry-After": "1"} if status == 503 else None)
 

@@ -149,7 +149,9 @@ class ClusterHandlers:
         In the response, ``looked`` is the number of transactions scanned. ``all`` is true if the scan reached the end.
         """
         found: list[Row] = []
-        looked, before, is_all = 0, None, False
+        looked = 0
+        before = None
+        is_all = False
         while len(found) < _RESULTS_MAX and looked < _SCANNED_ROWS_MAX and not is_all:
             wanted = PAGE_SIZE if request.text else _RESULTS_MAX
             rows = await self.client.transactions(request.state, limit=wanted, before=before)
@@ -159,7 +161,8 @@ class ClusterHandlers:
                     found.append(row)
                     if len(found) == _RESULTS_MAX:
                         break
-            before, is_all = rows[-1]["txid"] if rows else None, len(rows) < wanted and len(found) < _RESULTS_MAX
+            before = rows[-1]["txid"] if rows else None
+            is_all = len(rows) < wanted and len(found) < _RESULTS_MAX
         return {"rows": found, "looked": looked, "all": is_all}
 
     # -- open transactions ----------------------------------------------------------------------------------------

@@ -116,7 +116,9 @@ class Metrics(Collector):
         self._queues = queues
         self._data_dir = data_dir
         self._facts = NodeMeasurements({}, (0, 0), {}, (), {}, {})
-        self._begun, self._asked, self._syncing = StartTimes(clock), StartTimes(clock), StartTimes(clock)
+        self._begun = StartTimes(clock)
+        self._asked = StartTimes(clock)
+        self._syncing = StartTimes(clock)
         self._voters: set[str] = set()
         self._registry = registry = CollectorRegistry()
         self._syncs = Histogram(

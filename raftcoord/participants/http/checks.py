@@ -94,7 +94,8 @@ def _check_join(service: ServiceUnderTest) -> None:
 
 
 def _check_yes_vote_is_durable(service: ServiceUnderTest) -> None:
-    done, undone = service.prepare_new(), service.prepare_new()
+    done = service.prepare_new()
+    undone = service.prepare_new()
     killed = service.restart()
     lost = {done, undone} - service.list_prepared()
     require(not lost, f"GET prepared does not list {min(lost, default='')}, which voted yes{killed}")
@@ -104,7 +105,8 @@ def _check_yes_vote_is_durable(service: ServiceUnderTest) -> None:
 
 
 def _check_commit(service: ServiceUnderTest) -> None:
-    before, txid = service.fetch_watch_page(), service.prepare_new()
+    before = service.fetch_watch_page()
+    txid = service.prepare_new()
     require(service.fetch_watch_page() == before, "the --watch page shows a branch that is not committed yet")
     require(service.commit(txid) is COMMITTED, "a prepared branch is not committed after POST commit")
     after = service.fetch_watch_page()
@@ -116,7 +118,8 @@ def _check_commit(service: ServiceUnderTest) -> None:
 
 
 def _check_abort(service: ServiceUnderTest) -> None:
-    before, txid = service.fetch_watch_page(), service.prepare_new()
+    before = service.fetch_watch_page()
+    txid = service.prepare_new()
     for restart in (False, False, True):
         killed = service.restart() if restart else ""
         require(service.abort(txid) is ABORTED, f"POST abort did not return aborted{killed}")
@@ -149,7 +152,8 @@ def _check_late_prepare(service: ServiceUnderTest) -> None:
 
 
 def _check_prepare_of_finished(service: ServiceUnderTest) -> None:
-    done, undone = service.prepare_new(), service.prepare_new()
+    done = service.prepare_new()
+    undone = service.prepare_new()
     service.commit(done)
     service.abort(undone)
     service.restart()
@@ -158,7 +162,8 @@ def _check_prepare_of_finished(service: ServiceUnderTest) -> None:
 
 
 def _check_repeated_prepare(service: ServiceUnderTest) -> None:
-    txid, payload = TxId.new(), service.next_payload()
+    txid = TxId.new()
+    payload = service.next_payload()
     with ThreadPoolExecutor(_THREADS) as threads:
         votes = list(threads.map(lambda _: service.prepare(txid, payload), range(_THREADS)))
     votes.append(service.prepare(txid, payload))
@@ -181,7 +186,8 @@ def _check_repeated_prepare(service: ServiceUnderTest) -> None:
 
 def _check_abort_during_prepare(service: ServiceUnderTest) -> None:
     for _ in range(_THREADS):
-        txid, payload = TxId.new(), service.next_payload()
+        txid = TxId.new()
+        payload = service.next_payload()
         with ThreadPoolExecutor(2) as threads:
             preparing = threads.submit(service.prepare, txid, payload)
             aborting = threads.submit(service.abort, txid)

@@ -218,7 +218,8 @@ class HttpParticipant(Participant):
 
         Each request proposes a new random identity. The service stores the proposed identity only if it has none yet.
         """
-        until, last = time.monotonic() + wait_s, ""
+        until = time.monotonic() + wait_s
+        last = ""
         while True:
             try:
                 return join_service(self._service, {"identity": os.urandom(16).hex(), **given}, CALL_S)

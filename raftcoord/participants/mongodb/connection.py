@@ -106,7 +106,8 @@ class MongoConnection:
         session = self.db.client.start_session()
         try:
             self.call(session.start_transaction, **DURABLE)
-            session_id, is_shared = session.session_id, False
+            session_id = session.session_id
+            is_shared = False
             if hasattr(session, "__dict__"):
                 with self._lend(session) as lent:
                     is_shared = lent.in_transaction and lent.session_id == session_id

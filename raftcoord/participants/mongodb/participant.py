@@ -136,7 +136,8 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
             return work(MongoRecords(self._mongo, self._name, self._identity, self._current_call.cluster))
 
     def _try_request(self, records: MongoRecords, request: Request) -> tuple[bool, Vote | Exception | None]:
-        tries, until = 0, monotonic() + _ASYNC_ABORTS_S * self._mongo.is_async
+        tries = 0
+        until = monotonic() + _ASYNC_ABORTS_S * self._mongo.is_async
         while tries < _ABORTS_MAX or monotonic() < until:
             tries += 1
             reply = self._run_transaction(records, request)

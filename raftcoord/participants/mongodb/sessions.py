@@ -38,7 +38,8 @@ class Sessions:
     """
 
     def __init__(self, connection: MongoConnection, name: str) -> None:
-        self._call, self._client = connection.call, connection.db.client
+        self._call = connection.call
+        self._client = connection.db.client
         # A failover ends all transactions, so these writes need no majority.
         self._instances = connection.durable.raftcoord_instances.with_options(
             write_concern=pymongo.WriteConcern(1), read_concern=ReadConcern("local")
@@ -56,9 +57,11 @@ class Sessions:
         """Yield a session with an open transaction, which is aborted unless the block commits it."""
         try:
             # The oldest, because a new transaction also ends one whose abort was lost.
-            session, is_new = self._idle.popleft(), False
+            session = self._idle.popleft()
+            is_new = False
         except IndexError:
-            session, is_new = self._client.start_session(), True
+            session = self._client.start_session()
+            is_new = True
             self._ids.append(session.session_id["id"])
         try:
             if is_new:

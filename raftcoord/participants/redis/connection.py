@@ -57,7 +57,8 @@ class RedisConnection:
     def _send_and_receive(self, commands: Sequence[Sequence[Any]], read: Callable[[Sequence[Any]], Any]) -> list[Any]:
         if self._failure is not None:  # the user's function may have caught the original error
             raise self._failure
-        packed, responses = self._connection.pack_commands(commands), []
+        packed = self._connection.pack_commands(commands)
+        responses = []
         try:
             self._connection.send_packed_command(packed, check_health=False)
             for command in commands:
@@ -121,9 +122,11 @@ class RedisConnections:
         """
         while True:
             try:
-                connection, is_new = self._idle_connections.pop(), False
+                connection = self._idle_connections.pop()
+                is_new = False
             except IndexError:
-                connection, is_new = RedisConnection(self._client), True
+                connection = RedisConnection(self._client)
+                is_new = True
             try:
                 if is_new:
                     self._check_server(connection)

@@ -46,7 +46,9 @@ class ResolverCheck:
                 f"this service cannot join as {owner.name!r}, because its client has no URL for that resource; pass "
                 f"resources={{{owner.name!r}: URL}} when you create the client"
             )
-        self._owner, self._resource, self._side_channel = owner, resource, side_channel
+        self._owner = owner
+        self._resource = resource
+        self._side_channel = side_channel
         self.identity = ""
         """The result of the query ``StepSql.identity`` at the resource's URL."""
         self._prefix = ""

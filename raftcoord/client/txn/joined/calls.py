@@ -274,7 +274,8 @@ class ServiceCalls(CallRules):
 
     async def begin(self, service: str, others: Collection[str], left: Callable[[], float]) -> ServiceCall:
         """Fetch a signing key, and ``add`` a call. ``left`` returns the transaction's remaining seconds."""
-        name, shared = validate_branch(service), get_join_state(self._services)
+        name = validate_branch(service)
+        shared = get_join_state(self._services)
         shared.hooks.check_capacity()
         key_id, key = await shared.keys.get_signing_key(self._services.requests, left())
         return self.add(name, others, left(), key_id, key)
@@ -285,7 +286,9 @@ class ServiceCalls(CallRules):
 
     async def finish(self, seconds: float) -> None:
         """Have the services' resolvers apply the decision immediately, and wait for them. Log a warning on timeout."""
-        names, until, failures = self.prepared_branches, self._io.time() + max(seconds, _FINISH_TIMEOUT_S), 0
+        names = self.prepared_branches
+        until = self._io.time() + max(seconds, _FINISH_TIMEOUT_S)
+        failures = 0
         while names and not self.are_finished:
             if self._io.time() >= until:
                 _log.warning(
@@ -306,7 +309,8 @@ class ServiceCalls(CallRules):
 
         An undecided transaction is aborted. If the request fails, the resolvers' periodic sweeps finish the branches.
         """
-        txid, names = self._txid, tuple(self.used_branches)
+        txid = self._txid
+        names = tuple(self.used_branches)
 
         async def finish(executor: RequestExecutor) -> None:
             await executor.ask(operations.FINISH, (txid, names), _FINISH_TIMEOUT_S)

@@ -72,7 +72,8 @@ class Join:
     async def verify(self, services: ClientServices, resources: Collection[str]) -> None:
         """Verify the ticket for a service with ``resources``. Raises InvalidTicket, Unavailable or Overloaded."""
         services.settings.require_nodes(no_nodes.JOINED_SERVICE)
-        ticket, shared = self.ticket, get_join_state(services)
+        ticket = self.ticket
+        shared = get_join_state(services)
         if ticket.has_expired(wall_ms()):
             raise reject_ticket("the ticket has expired; check the clocks of the caller and the service")
         key = shared.keys.get_cached(ticket.key_id) or await services.call(shared.keys.fetch, ticket.key_id)
@@ -123,13 +124,15 @@ class Join:
 
     def headers(self, status: int) -> dict[str, str]:
         """Return the receipt headers for a final response with this HTTP status."""
-        call_id, state = NO_CALL if self._ticket is None else self._ticket.call_id, self._choose_receipt_state(status)
+        call_id = NO_CALL if self._ticket is None else self._ticket.call_id
+        state = self._choose_receipt_state(status)
         unsure = () if self.nested is None else sorted(self.nested.used_branches)[: limits.TICKET_NAMES_MAX]
         receipt = Receipt(call_id, state, self.branches if state is ReceiptState.PREPARED else tuple(unsure))
         return {RECEIPT_HEADER: receipt.header, "Cache-Control": "no-store"}
 
     def _choose_receipt_state(self, status: int) -> ReceiptState:
-        error, has_nested = self._error, self.nested is not None and bool(self.nested.used_branches)
+        error = self._error
+        has_nested = self.nested is not None and bool(self.nested.used_branches)
         if self.nested is not None and self.nested.forbids_retry:
             return ReceiptState.INVALID if self.nested.is_refused else ReceiptState.UNCONFIRMED
         if self._is_done:

@@ -24,7 +24,8 @@ class Arrival:
     """The age of a ticket that is on time (s), and the time of that measurement."""
 
     def __init__(self, sent_ms: int) -> None:
-        self._age_s, self._at = (wall_ms() - sent_ms) / 1000, monotonic()
+        self._age_s = (wall_ms() - sent_ms) / 1000
+        self._at = monotonic()
 
     @property
     def is_late(self) -> bool:

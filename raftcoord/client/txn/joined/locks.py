@@ -57,7 +57,8 @@ class LockUse:
     """One acquisition of a lock, from the request to the application's release. Create it in the acquiring context."""
 
     def __init__(self, names: tuple[str, ...], owner: LockOwner) -> None:
-        self.names, self.owner = frozenset(names), owner
+        self.names = frozenset(names)
+        self.owner = owner
         self.wanted: Final = self.names
         """The names that the block uses. ``names`` are those of its ticket, which differ if it reuses tickets."""
         self.is_deferred = False
@@ -134,7 +135,8 @@ class JoinedLocks:
     def __init__(self, txid: str, timeout_s: float) -> None:
         self.txid: Final = txid
         self._mutex = threading.Lock()
-        self._is_running, self.is_finished = True, False
+        self._is_running = True
+        self.is_finished = False
         self._defer: Callable[[Hook], None] | None = None
         """Set from the prepare until the outcome is known."""
         self._has_ended = False

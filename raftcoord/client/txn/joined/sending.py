@@ -34,8 +34,11 @@ class OutgoingRequest:
         self._headers = {name: value for name, value in given.items() if name.lower() != TICKET_HEADER.lower()}
 
     def with_ticket(self, ticket: Ticket) -> Callable[[], Any]:
-        send, options, headers = self._call.func, dict(self._call.keywords), self._headers
-        package, client = _get_package(send), getattr(send, "__self__", None)
+        send = self._call.func
+        options = dict(self._call.keywords)
+        headers = self._headers
+        package = _get_package(send)
+        client = getattr(send, "__self__", None)
         if package == "urllib3" and options.get("headers") is None:  # a request's headers replace those of its pool
             headers = dict(getattr(client, "headers", {}))
         options["headers"] = {**headers, TICKET_HEADER: _RedactedStr(ticket.header)}
