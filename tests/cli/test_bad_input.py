@@ -68,7 +68,7 @@ def test_reused_txid_is_rejected(site: Site) -> None:
     assert site.run("submit", "-", "--txid", txid, stdin={"branches": {"bank-a": add(0)}}).code == 0
     says = site.refusal("submit", "-", "--txid", txid, stdin={"branches": {"bank-a": add(1)}})
     assert f"txid {txid} was used before, by another transaction: COMMITTED, with bank-a" in says
-    assert "Give this one a new txid" in says
+    assert "a new txid would run it twice" in says
 
 
 def frame(body: bytes) -> bytes:

@@ -30,6 +30,9 @@ DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py"
 """Helpers that implement a private interface, and therefore come from this release."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
+    "It expects the advice to give a committed request a new txid, which paid twice.": (
+        "tests/cli/test_bad_input.py::test_reused_txid_is_rejected",
+    ),
     "It expects the summary of an unfinished file to omit what a repeat would do.": (
         "tests/cli/test_submit_many.py::test_repeated_reason_is_shown_once_and_counted",
     ),
