@@ -16,7 +16,7 @@ from raftcoord import InDoubt, State
 from raftcoord.client.synchronous import Client
 from tests.support.paths import ROOT
 
-PAGE = (ROOT / "docs/guides/saga.md").read_text() + (ROOT / "docs/reference/sagas.md").read_text()
+PAGE = (ROOT / "docs/guides/saga.md").read_text()
 
 
 def written(language: str, first: str) -> str:

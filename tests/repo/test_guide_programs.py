@@ -86,8 +86,8 @@ def run_command(arguments: str) -> None:
     assert result.exit_code == 0, result.output
 
 
-def test_transactions_guide_sells_its_stock(project: Project) -> None:
-    shop = project.start("transactions", "stock", "orders")["shop"]
+def test_databases_guide_sells_its_stock(project: Project) -> None:
+    shop = project.start("databases", "stock", "orders")["shop"]
     assert project.run(shop) == "order 1\n"
     with_block = shop.rpartition("    print(")[0] + indent(block("python block") + "print(order_id)", "    ")
     assert project.run(with_block) == "2\n"

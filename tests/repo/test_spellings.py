@@ -50,7 +50,7 @@ OWN_PAGES = {
     r"\.from_(config|addresses)\(|\bClient\(Async": "",
     r"@(raftcoord\.)?transactional\b": r"api/transactions.md#transactional",
     r"\.(decide|complete)\(": r"reference/outcomes|votes.py",
-    r"\.transaction\([^)]*\) as ": r"(guides|reference)/transactions|reference/testing|#Client.transaction",
+    r"\.transaction\([^)]*\) as ": r"guides/databases|reference/(transactions|testing)|#Client.transaction",
     r"\bsessions(\(\))?\.begin\(": r"reference/(fastapi|sqlalchemy)",
     r"integrations\.django": r"older-django",
     r"\bRemoteStep\b": r"saga|(reference|api)/participants|operations/",
