@@ -55,7 +55,7 @@ OWN_PAGES = {
     r"integrations\.django": r"older-django",
     r"\bRemoteStep\b": r"saga|(reference|api)/participants|operations/",
     r"\bSqliteParticipant\b|\bWorker\(|core\.participant": r"custom-participant|reference/participants",
-    r"\bVoteNo\b": rf"{PARTICIPANT_PAGES}|^README|submit|operations/|api.md#Python API",
+    r"\bVoteNo\b": rf"{PARTICIPANT_PAGES}|^README|submit|reference/errors|operations/|api.md#Python API",
     rf"\bclient\.({ADMIN_METHODS})\(": "",
 }
 """A pattern for each other spelling, with a pattern for the places whose subject it is."""
