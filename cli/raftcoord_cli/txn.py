@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
     from raftcoord.client.synchronous import Client
     from raftcoord.config import Config
-    from raftcoord.types import Answer, TxId
+    from raftcoord.types import Answer, State, TxId
 
 _TXID_DIGITS: Final = 32
 _PAGE_ROWS: Final = 500
@@ -262,7 +262,8 @@ def _print_transaction(
     more: dict[str, Any] = {**asked, "votes": [vote._asdict() for vote in votes]}
     if damages:
         more["damages"] = [_damage_to_json(damage) for damage in damages]
-    below = "".join(f"\n{'vote':>12}  {vote.branch}: {sanitize_line(vote.text())}" for vote in votes)
+    state = found.state if isinstance(found, Answer) else found["state"]
+    below = "".join(f"\n{'vote':>12}  {vote.branch}: {_format_vote(vote, state)}" for vote in votes)
     below += "".join(f"\n{'damage':>12}  {_format_damage(damage)}" for damage in damages)
     if not isinstance(found, Answer):
         fields = asked | _format_transaction_fields(found)
@@ -693,6 +694,10 @@ def _row_to_json(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _format_transaction_fields(row: Mapping[str, Any]) -> dict[str, str]:
+    from raftcoord.types import State
+
+    if row["state"] is State.UNDECIDED:
+        return {"txid": str(row["txid"]), "state": str(row["state"]), "decided": "not yet", **_format_progress(row)}
     shown = {
         "txid": str(row["txid"]),
         "state": str(row["state"]),
@@ -708,8 +713,29 @@ def _format_transaction_fields(row: Mapping[str, Any]) -> dict[str, str]:
             f"{closing['branch']} by {closing['who']} at {format_time(closing['at_ms'])}: {closing['why']}"
             for closing in row["closed"]
         )
+    return shown | _format_progress(row)
+
+
+def _format_progress(row: Mapping[str, Any]) -> dict[str, str]:
+    """Return the fields that describe a transaction while the node is running it."""
     running = row.get("running")
-    return {**shown, "running": ", ".join(f"{name}: {phase}" for name, phase in running.items())} if running else shown
+    if not running:
+        return {}
+    shown = {"running": running["phase"]}
+    if running.get("waits_for"):
+        shown["waits for"] = running["waits_for"]
+    elif running["ballots"]:
+        ballots = ", ".join(f"{branch}: {ballot}" for branch, ballot in running["ballots"].items())
+        shown["running"] += f" ({ballots})"
+    return shown
+
+
+def _format_vote(vote: BranchVote, state: State) -> str:
+    from raftcoord.types import State
+
+    if state is State.UNDECIDED and vote.vote == "not asked":
+        return "not asked yet"
+    return sanitize_line(vote.text())
 
 
 def _transactions_table(rows: list[Any]) -> PrintedTable | str:
