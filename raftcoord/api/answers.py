@@ -1,7 +1,7 @@
 """Response types and the codecs that clients and nodes share.
 
 A decoded response is complete and has the expected type. Anything else raises UnreadableAnswer, which is never treated
-as an outcome.
+as an outcome. Decoders accept unknown keys and extra trailing elements of any type, which later releases may add.
 """
 
 from __future__ import annotations
@@ -226,6 +226,20 @@ def _pass_through(value: Any) -> Any:
     return value
 
 
+def _bytes_to_hex(value: Any) -> Any:
+    """Return a copy of ``value`` with hex digits instead of bytes, as the HTTP port sends them.
+
+    Responses that are returned as dicts keep their unknown fields, and commands and programs print them as JSON.
+    """
+    if type(value) is bytes:
+        return value.hex()
+    if type(value) is list:
+        return [_bytes_to_hex(item) for item in value]
+    if type(value) is dict:
+        return {key: _bytes_to_hex(item) for key, item in value.items()}
+    return value
+
+
 # -- outcomes -----------------------------------------------------------------------------------------------------
 
 _STATES: Final[dict[int | None, State]] = {int(state): state for state in State}
@@ -241,7 +255,7 @@ def _read_txn_status(result: Any) -> TxnStatus:
         if not more:
             return TxnStatus(state, reason, branch, term, index, *_infer_cause_and_code(state, reason, branch))
         match more:
-            case [str() | None as cause, code] if code is None or is_code(code):
+            case [str() | None as cause, code, *_] if code is None or is_code(code):
                 known = parse_abort_cause(cause) if state is State.ABORTED else None
                 return TxnStatus(state, reason, branch, term, index, known, code)
     raise UnreadableAnswer(result)
@@ -295,7 +309,7 @@ def _is_progress(value: object) -> bool:
     match value:
         case None:
             return True
-        case {"phase": str(), "ballots": dict(ballots), **more} if set(map(type, more.values())) <= {str}:
+        case {"phase": str(), "ballots": dict(ballots), **more} if _is_text(more.get("waits_for", "")):
             return all(_is_text(name) and _is_text(ballot) for name, ballot in ballots.items())
     return False
 
@@ -324,10 +338,11 @@ def _read_row(result: Any) -> Row:
         try:
             state = State(result["state"])
             if "cause" in result:
-                cause, code = parse_abort_cause(result["cause"]) if state is State.ABORTED else None, result.get("code")
+                cause = parse_abort_cause(result["cause"]) if state is State.ABORTED else None
+                code = result.get("code")
             else:
                 cause, code = _infer_cause_and_code(state, result["reason"], result["branch"])
-            return {**result, "txid": TxId(result["txid"]), "state": state, "cause": cause, "code": code}
+            return {**_bytes_to_hex(result), "txid": TxId(result["txid"]), "state": state, "cause": cause, "code": code}
         except (ValueError, LocalProtocolError):
             pass
     raise UnreadableAnswer(result)
@@ -436,7 +451,8 @@ def _read_confirmation(result: Any) -> None:
 
 def _read_record(result: Any) -> dict[str, Any]:
     if type(result) is dict:
-        return result
+        record: dict[str, Any] = _bytes_to_hex(result)
+        return record
     raise UnreadableAnswer(result)
 
 
@@ -459,7 +475,8 @@ def _read_node_status(result: Any) -> NodeStatus:
     if type(result) is dict and all(
         isinstance(result[key], _STATUS_FIELD_TYPES[key]) for key in _STATUS_FIELD_TYPES.keys() & result
     ):
-        return result  # type: ignore[return-value]  # the present keys were checked
+        status: NodeStatus = _bytes_to_hex(result)
+        return status
     raise UnreadableAnswer(result)
 
 

@@ -135,16 +135,19 @@ def optional(field: WireField) -> WireField:
     )
 
 
-def make_rows_field(kind: Any, most: int) -> WireField:
+def make_rows_field(kind: Any, most: int, *, is_response: bool = False) -> WireField:
     """Return a field for a list of up to ``most`` rows.
 
-    ``kind`` is the row type: a NamedTuple whose fields are each ``Annotated`` with a WireField.
+    ``kind`` is the row type: a NamedTuple whose fields are each ``Annotated`` with a WireField. Extra columns are an
+    error in a request. In a response they are dropped, because a later release may have added them.
     """
     columns = [hint.__metadata__[0] for hint in get_type_hints(kind, include_extras=True).values()]
     width = len(columns)
 
     def check(checks: list[Callable[[Any], Any]], value: Any) -> tuple[Any, ...]:
         is_list = isinstance(value, list | tuple) and len(value) <= most
+        if is_list and is_response:
+            value = [row[:width] if isinstance(row, list) else row for row in value]
         if not is_list or not all(isinstance(row, list | tuple) and len(row) == width for row in value):
             raise LocalProtocolError(
                 f"expected at most {most} lists of [{', '.join(kind._fields)}], got {_short_repr(value)}"

@@ -39,7 +39,7 @@ class BranchOutcome(NamedTuple):
     verdict: Annotated[Verdict, fields.VERDICT]
 
 
-_OUTCOME_ROWS_FIELD: Final = fields.make_rows_field(BranchOutcome, OUTCOMES_MAX)
+_OUTCOME_ROWS_FIELD: Final = fields.make_rows_field(BranchOutcome, OUTCOMES_MAX, is_response=True)
 
 
 def _read_outcomes(value: Any) -> list[BranchOutcome]:

@@ -246,7 +246,7 @@ _TICKET_STATES: Final = frozenset(TicketState)
 
 def _read_answer(result: Any) -> LockAnswer:
     match result:
-        case [int(number), int(state), int(token), str(why)] if state in _TICKET_STATES:
+        case [int(number), int(state), int(token), str(why), *_] if state in _TICKET_STATES:
             return LockAnswer(number, TicketState(state), token, why)
     raise UnreadableAnswer(result)
 
@@ -259,14 +259,15 @@ def _read_answers(result: Any) -> list[LockAnswer]:
 
 def _read_row(result: Any) -> LockRow:
     match result:
-        case [[*names], str(), int(), bool(), int(), int(), str(), str()] if all(type(name) is str for name in names):
-            return LockRow(*result)
+        case [[*names], str(), int(), bool(), int(), int(), str(), str(), *_]:
+            if all(type(name) is str for name in names):
+                return LockRow(*result[: len(LockRow._fields)])
     raise UnreadableAnswer(result)
 
 
 def _read_page(result: Any) -> Page[LockRow]:
     match result:
-        case [[*rows], bool(is_cut)]:
+        case [[*rows], bool(is_cut), *_]:
             return Page(list(map(_read_row, rows)), is_cut)
     raise UnreadableAnswer(result)
 

@@ -58,6 +58,7 @@ class HomeRow(NamedTuple):
 
 
 _HOME_ROWS_FIELD: Final = fields.make_rows_field(HomeRow, ROWS_MAX)
+_RESPONSE_ROWS_FIELD: Final = fields.make_rows_field(HomeRow, ROWS_MAX, is_response=True)
 
 
 class LookUpRequest(NamedTuple):
@@ -117,9 +118,9 @@ def _read_strings(value: Any) -> list[str]:
 
 def _read_home_rows(value: Any) -> HomeRows:
     try:
-        searched, silent = value
+        searched, silent, *_ = value
         return HomeRows(
-            {str(name): _HOME_ROWS_FIELD.read(rows) for name, rows in searched.items()}, _read_strings(silent)
+            {str(name): _RESPONSE_ROWS_FIELD.read(rows) for name, rows in searched.items()}, _read_strings(silent)
         )
     except (LocalProtocolError, TypeError, ValueError, AttributeError):
         raise UnreadableAnswer(value) from None

@@ -257,9 +257,9 @@ def _find_participant_problems(received: Mapping[str, list[ReceivedReport]]) -> 
 def _find_overdue_work(received: Mapping[str, list[ReceivedReport]], lost_until_ms: int) -> Iterator[Problem]:
     """Yield problems for overdue work. If several processes report the same work, the greatest age wins."""
     for branch, its in sorted(received.items()):
-        found = [
-            OverdueWork(*row) for report in _filter_recent(its) for row in report.overdue if row[0] in WORK_PROBLEMS
-        ]
+        rows: list[Sequence[Any]] = [row for report in _filter_recent(its) for row in report.overdue]
+        # A later release may report more columns, and other kinds of work.
+        found = [OverdueWork(*row[: len(OverdueWork._fields)]) for row in rows if row[0] in WORK_PROBLEMS]
         oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
         for _, work in sorted(oldest.items()):
             yield make_work_problem(branch, work, lost_until_ms)

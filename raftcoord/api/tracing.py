@@ -85,7 +85,7 @@ class Trace(NamedTuple):
 
 def _read_step(value: Any) -> TraceStep:
     match value:
-        case [str(kind), str(branch), first_ms, last_ms, int(times), str(detail)] if (
+        case [str(kind), str(branch), first_ms, last_ms, int(times), str(detail), *_] if (
             kind in _STEP_KINDS and is_time_ms(first_ms) and is_time_ms(last_ms)
         ):
             return TraceStep(StepKind(kind), branch, first_ms, last_ms, times, detail)
@@ -94,14 +94,14 @@ def _read_step(value: Any) -> TraceStep:
 
 def _read_leadership(value: Any) -> Leadership:
     match value:
-        case [at_ms, str(leader), int(term)] if is_time_ms(at_ms):
+        case [at_ms, str(leader), int(term), *_] if is_time_ms(at_ms):
             return Leadership(at_ms, leader, term)
     raise UnreadableAnswer(value)
 
 
 def _read_span(value: Any) -> tuple[int, int]:
     match value:
-        case [from_ms, until_ms] if is_time_ms(from_ms) and is_time_ms(until_ms):
+        case [from_ms, until_ms, *_] if is_time_ms(from_ms) and is_time_ms(until_ms):
             return from_ms, until_ms
     raise UnreadableAnswer(value)
 

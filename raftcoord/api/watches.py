@@ -90,7 +90,7 @@ class WatchPosition:
 
 def _read_outcome(value: Any) -> WatchedOutcome:
     match value:
-        case [bytes(raw), int(state), list(branches), str(reason), str(branch), at_ms, int(term), int(index)] if (
+        case [bytes(raw), int(state), list(branches), str(reason), str(branch), at_ms, int(term), int(index), *_] if (
             is_time_ms(at_ms) and all(type(name) is str for name in branches)
         ):
             try:
@@ -102,7 +102,7 @@ def _read_outcome(value: Any) -> WatchedOutcome:
 
 def _read_page(result: Any) -> WatchPage:
     match result:
-        case [int(after), int(upto), list(outcomes)] if after <= upto:
+        case [int(after), int(upto), list(outcomes), *_] if after <= upto:
             return WatchPage(after, upto, list(map(_read_outcome, outcomes)))
     raise UnreadableAnswer(result)
 
