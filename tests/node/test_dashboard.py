@@ -27,7 +27,7 @@ async def test_dashboard_shows_problems_and_escapes_text() -> None:
         txid = str(new_txid())
         await world.post("decide", txid=str(new_txid()), verdict="ABORT", reason=HOSTILE)
         await world.post("decide", txid=txid, verdict="COMMIT", branches=["bank-a"])
-        await world.post("report_damage", txid=txid, branch="bank-a", what=HOSTILE)
+        await world.post("report_damage", txid=txid, branch="bank-a", what=f"run `{HOSTILE}`")
         await asyncio.to_thread(look, str(world.http.base_url), txid)
         assert (await world.http.get("/v1/damages")).json()["shown"][0]["acknowledged_by"] == "anna"
 
@@ -71,6 +71,8 @@ def look(address: str, txid: str) -> None:
         page.until("document.querySelector('#parts td[data-name=\"longest wait\"]')?.textContent.endsWith(' ms')")
         text = page.value("document.body.textContent")
         assert text.count(HOSTILE) >= 2
+        assert "`" not in text
+        assert page.value("document.querySelector('#needs-list code').textContent") == HOSTILE
         assert page.value("document.querySelectorAll('img, #taken').length") == 0
         assert page.value("document.documentElement.scrollWidth") == 375
         acknowledge(page)

@@ -1,6 +1,6 @@
 // The dashboard. It asks its node twice a second, and shows the state of all nodes, the problems and what to do about them.
 
-import { $, ask, button, fill, keep, made, nowMs, say, setClock, span } from "./page.js";
+import { $, ask, button, fill, keep, made, nowMs, say, setClock, span, withCode } from "./page.js";
 import { add } from "./plots.js";
 import { begin } from "./transactions.js";
 
@@ -61,7 +61,7 @@ function showNeeds(needs) {
   const list = $("needs-list");
   $("needs").hidden = !needs.length;
   needs.forEach((need, place) => {
-    const parts = [made("strong", {}, need.what), ` ${need.why || ""} ${need.todo || ""} `];
+    const parts = [made("strong", {}, ...withCode(need.what)), ...withCode(` ${need.why || ""} ${need.todo || ""} `)];
     if (need.run) parts.push(made("code", {}, need.run), " ");
     if (need.txid) parts.push(button(need.damage ? "See the transaction" : "See the oldest", `see ${need.txid}`, () => { location.hash = need.txid; }), " ");
     if (need.damage) parts.push(button("Acknowledge", `acknowledge ${need.txid} ${need.damage.branch}`, () => acknowledge(need.damage)));
@@ -82,7 +82,7 @@ function acknowledge(damage) {
       await lookCloser();
     } catch (error) {
       dialog.showModal();
-      $("seen-error").textContent = error.message;
+      say($("seen-error"), error.message);
     }
   };
   dialog.showModal();
@@ -144,7 +144,7 @@ function showParts(cluster, now) {
 function showBacklog(cluster) {
   const nouns = { undos: "undo of", tasks: "task" };
   const late = cluster.problems.filter(({ work }) => nouns[work?.kind]).sort((one, other) => other.work.items - one.work.items);
-  fill($("backlog"), late.map(({ work, branches }) => [`${nouns[work.kind]} ${work.name}`, branches[0], work.items.toLocaleString("en"), span(work.age_ms), work.last_error || "–"]));
+  fill($("backlog"), late.map(({ work, branches }) => [`${nouns[work.kind]} ${work.name}`, branches[0], work.items.toLocaleString("en"), span(work.age_ms), made("span", {}, ...withCode(work.last_error || "–"))]));
   $("backlog").parentElement.hidden = !late.length;
 }
 

@@ -57,8 +57,13 @@ export function button(text, key, onclick, label) {
   return element;
 }
 
+// Splits a message into text and <code> elements. The nodes' messages enclose commands in backticks.
+export function withCode(text) {
+  return text.split(/`([^`]+)`/).map((part, place) => (place % 2 ? made("code", {}, part) : part));
+}
+
 export function say(element, text) {
-  if (element.textContent !== text) element.textContent = text; // otherwise a screen reader would read it again
+  keep(element, text ? withCode(text) : []); // a screen reader would read replaced text again
 }
 
 // Ages are measured with the clock of the nodes, because the browser's may be wrong.

@@ -1,6 +1,6 @@
 // The list of transactions with its search, and the explanation and timeline of one transaction.
 
-import { $, ask, button, drawn, fill, made, nowMs, say, span } from "./page.js";
+import { $, ask, button, drawn, fill, made, nowMs, say, span, withCode } from "./page.js";
 
 const EVERY_MS = 2000;
 const TYPING_MS = 400;
@@ -17,7 +17,7 @@ function shownRow(row, now) {
   const open = button(row.txid, row.txid, () => { location.hash = row.txid; }, `Transaction ${row.txid}: explain`);
   open.className = "txid";
   const state = made("span", { className: `badge ${row.state.toLowerCase()}` }, row.state.toLowerCase());
-  return [open, state, span(now - row.at_ms), row.branches.join(", ") || "–", made("span", { className: "short", title: why }, why || "–")];
+  return [open, state, span(now - row.at_ms), row.branches.join(", ") || "–", made("span", { className: "short", title: why }, ...withCode(why || "–"))];
 }
 
 let keyed = { text: "", rows: [], note: "" };
@@ -102,9 +102,9 @@ async function explain() {
   const began = found.timeline.length ? found.timeline[0].at_ms : 0;
   $("one-timeline").replaceChildren(...found.timeline.map((moment) => {
     const at = made("time", { title: new Date(moment.at_ms).toISOString() }, `+${span(moment.at_ms - began)}`);
-    return made("li", { className: moment.kind }, at, made("span", { className: "node" }, moment.node || "ledger"), made("span", {}, moment.text));
+    return made("li", { className: moment.kind }, at, made("span", { className: "node" }, moment.node || "ledger"), made("span", {}, ...withCode(moment.text)));
   }));
-  $("one-unknown").replaceChildren(...found.unknown.map((line) => made("li", {}, line)));
+  $("one-unknown").replaceChildren(...found.unknown.map((line) => made("li", {}, ...withCode(line))));
 }
 
 function draw(found) {
