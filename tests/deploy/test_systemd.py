@@ -32,7 +32,9 @@ def unit(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     text = (UNITS / request.param).read_text()
     assert INSTALLED.search(text)
     copy = tmp_path / request.param
-    copy.write_text(INSTALLED.sub(str(Path(sys.executable).parent), text))
+    programs = tmp_path / "bin"  # the environment's own path may contain spaces
+    programs.symlink_to(Path(sys.executable).parent)
+    copy.write_text(INSTALLED.sub(str(programs), text))
     return copy
 
 

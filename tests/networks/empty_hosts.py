@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.deploy.files import unit_settings
 from tests.deploy.sandbox import PATH, SYSTEM_PATHS
 from tests.networks.machines import Machines
-from tests.support.paths import ROOT
+from tests.support.paths import ROOT, quoted
 
 _CLONE = "root/raftcoord"
 _SUBSTITUTES = f"""
@@ -27,7 +27,7 @@ python3() {{
     mkdir -p "$3/bin"
     ln -s /bin/true "$3/bin/pip"
     for name in python raftcoord; do
-        printf '#!/bin/sh\\nexec {Path(sys.executable).parent}/%s "$@"\\n' $name > "$3/bin/$name"
+        printf '#!/bin/sh\\nexec "%s" "$@"\\n' {quoted(Path(sys.executable).parent)}/$name > "$3/bin/$name"
         chmod +x "$3/bin/$name"
     done
 }}
@@ -97,6 +97,6 @@ class EmptyHosts:
         lines += [f". {each}" for each in unit_settings(file, "EnvironmentFile")]
         lines += [f"install -d -m 0700 -o {user} /var/lib/{each}" for each in unit_settings(file, "StateDirectory")]
         lines += [f"cd {each}" for each in unit_settings(file, "WorkingDirectory")]
-        confined = f"python {ROOT}/tests/deploy/confined.py /{path} {command}"
+        confined = f"python {quoted(ROOT)}/tests/deploy/confined.py /{path} {command}"
         lines.append(f"exec setpriv --reuid={user} --regid={group} --clear-groups {confined}")
         return "\n".join(lines).replace("%i", unit.partition("@")[2])

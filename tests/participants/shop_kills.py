@@ -31,6 +31,7 @@ from raftcoord.processes.ports import find_free_ports
 from tests.participants.seat_participant import written
 from tests.participants.shop_service import EXAMPLES
 from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
+from tests.support.paths import quoted
 from tests.support.until import until
 
 PLACES: Final = ("order", "stock", "payment")
@@ -83,7 +84,7 @@ def in_three_languages(directory: Path) -> dict[str, str]:
         raise LookupError("there is no node or no go here")
     subprocess.run(["go", "build", "-o", directory / "payment", EXAMPLES / "payment.go"], check=True)
     return {
-        "python shop.py stock 8082 stock.db": f"node {EXAMPLES}/stock.mjs 8082 stock.log",
+        "python shop.py stock 8082 stock.db": f"node {quoted(EXAMPLES)}/stock.mjs 8082 stock.log",
         "python shop.py payment 8083 payment.db": f"{directory}/payment 8083 payment.log",
     }
 

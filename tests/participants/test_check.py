@@ -18,6 +18,7 @@ from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.http_service import SECRET_ENV_VAR, Service
 from raftcoord_cli.main import main
 from tests.participants.shop_service import EXAMPLES, ShopService, answer, liar
+from tests.support.paths import quoted
 from tests.support.until import until
 
 SECRET = "a secret of the tests"
@@ -51,13 +52,14 @@ def must_pass(command: str, payload: str, monkeypatch: pytest.MonkeyPatch) -> No
     ],
 )
 def test_python_example_passes(role: str, payload: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    must_pass(f"{sys.executable} {EXAMPLES / 'shop.py'} {role} {{port}} {tmp_path}/state", payload, monkeypatch)
+    command = shlex.join([sys.executable, str(EXAMPLES / "shop.py"), role])
+    must_pass(f"{command} {{port}} {tmp_path}/state", payload, monkeypatch)
 
 
 @pytest.mark.nightly
 @pytest.mark.skipif(not shutil.which("node"), reason="NOT TESTED: the example for Node.js: there is no node here")
 def test_javascript_example_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    must_pass(f"node {EXAMPLES / 'stock.mjs'} {{port}} {tmp_path}/state", TEA, monkeypatch)
+    must_pass(f"node {quoted(EXAMPLES / 'stock.mjs')} {{port}} {tmp_path}/state", TEA, monkeypatch)
 
 
 @pytest.mark.nightly
@@ -115,7 +117,7 @@ def test_each_mistake_is_caught_by_its_check(claim: str, tmp_path: Path, monkeyp
     (tmp_path / "shop.py").write_text(text.replace(right, wrong))
     (obligation,) = [each for each in OBLIGATIONS if each.claim == claim]
     monkeypatch.setattr("raftcoord.participants.http.checks.OBLIGATIONS", (obligation,))
-    result = check(f"{sys.executable} {tmp_path}/shop.py stock {{port}} {tmp_path}/state", TEA)
+    result = check(f"{quoted(sys.executable)} {tmp_path}/shop.py stock {{port}} {tmp_path}/state", TEA)
     assert result.exit_code == 6, result.output
     broken, what, fix, verdict = result.output.splitlines()
     assert broken == f"BROKEN  {claim}"

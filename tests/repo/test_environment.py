@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT, quoted
 
 PIP = """#!/bin/sh
 case "$*" in
@@ -36,9 +36,9 @@ def program(path: Path, text: str) -> None:
 @pytest.mark.parametrize(("version", "is_taken"), [((3, 10), False), ((3, 11), True), ((3, 99), True)])
 def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int], is_taken: bool) -> None:
     python = tmp_path / "python"
-    program(python, f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = {version}; $2"\n')
+    program(python, f'#!/bin/sh\nexec {quoted(sys.executable)} -c "import sys; sys.version_info = {version}; $2"\n')
     done = subprocess.run(
-        ["bash", "-euc", f". {ROOT}/scripts/environment; find_python; echo $python"],
+        ["bash", "-euc", f". {quoted(ROOT)}/scripts/environment; find_python; echo $python"],
         capture_output=True,
         text=True,
         check=False,
@@ -71,7 +71,7 @@ def test_packages_are_installed_with_and_without_uv(
     for name in ("dirname", "grep", "mv"):
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
     done = subprocess.run(
-        [str(shutil.which("bash")), "-euc", f". {ROOT}/scripts/environment; install_packages this"],
+        [str(shutil.which("bash")), "-euc", f". {quoted(ROOT)}/scripts/environment; install_packages this"],
         capture_output=True,
         text=True,
         check=True,
@@ -99,8 +99,8 @@ mkdir -p "$2/{folder}" && ln -s {python} "$2/{folder}/python3.14"
 def test_missing_python_is_installed(tmp_path: Path, working: list[str], found: str) -> None:
     programs = {
         "python3.14": "#!/bin/sh\n",
-        "micromamba": INSTALLER.format(folder="bin", python=sys.executable),
-        "uv": INSTALLER.format(folder="cpython/bin", python=sys.executable),
+        "micromamba": INSTALLER.format(folder="bin", python=quoted(sys.executable)),
+        "uv": INSTALLER.format(folder="cpython/bin", python=quoted(sys.executable)),
     }
     for name, text in programs.items():
         program(tmp_path / "bin" / name, text if name in working else "#!/bin/sh\nexit 1\n")
@@ -111,7 +111,7 @@ def obtain(tmp_path: Path, command: str) -> str:
     """Return the Python that a function of the script chooses, if PATH is ``tmp_path / "bin"``."""
     for name in ("dirname", "grep", "ln", "mkdir", "mv", "rm", "sort"):
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
-    script = f". {ROOT}/scripts/environment; {command} && echo $python || echo none"
+    script = f". {quoted(ROOT)}/scripts/environment; {command} && echo $python || echo none"
     done = subprocess.run(
         [str(shutil.which("bash")), "-euc", script],
         capture_output=True,
@@ -139,7 +139,7 @@ def test_newest_python_can_be_newer_than_the_tested_ones(
     program(tmp_path / "bin/uv", "#!/bin/sh\nexit 1\n")
     program(tmp_path / "venv/python-3/bin/python3", "#!/bin/sh\necho python3.15\n")  # from an earlier night
     if available:
-        python = f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = (3, {available}); $2"\n'
+        python = f'#!/bin/sh\nexec {quoted(sys.executable)} -c "import sys; sys.version_info = (3, {available}); $2"\n'
         for name in ("python3", f"python3.{available}"):
             program(tmp_path / "release/bin" / name, python)
         program(tmp_path / "bin/micromamba", f'#!/bin/sh\nmv {tmp_path}/release "$5"\n')
