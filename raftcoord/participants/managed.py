@@ -60,6 +60,8 @@ from raftcoord.values.snapshots import DoesNotFit
 _log: Final = logging.getLogger("raftcoord.participants")
 _NEWEST_FIRST_S: Final = 2.0
 """How long new transactions take priority after a commit or abort has failed for the first time (s)."""
+_OWN_BRANCHES_MAX: Final = 10_000
+"""How many of its latest prepares an instance remembers."""
 
 GROUP_COMMIT_S: Final = 0.05
 """The group commit window, in seconds. Requests in one group share a local transaction and wait for its commit."""
@@ -86,6 +88,8 @@ class _ClusterBranches:
         self.source = RequestSource(serve)
         self.backlog: deque[Request] = deque()
         self.newest_first_until = 0.0
+        self.own: deque[TxId] = deque(maxlen=_OWN_BRANCHES_MAX)
+        """The branches whose prepare this instance has answered. All others are inherited."""
         self.is_retrying = False
         self.is_served = False
         """Whether a worker is attached, and will call ``run`` again to collect deferred replies."""
@@ -261,7 +265,7 @@ class ManagedParticipant(SeveralClusters):
         for request in part.backlog:
             (retried if request in part.source.failed or request in part.blocked else new).append(request)
         if monotonic() < part.newest_first_until:
-            new = _sort_newest_first(new)
+            new = _put_inherited_last(new, part.own)
         part.is_retrying = bool(retried) and not (new and part.is_retrying)
         replies = self._serve_each(retried) if part.is_retrying else self._serve_as_group(new)
         if part.is_retrying:
@@ -272,7 +276,9 @@ class ManagedParticipant(SeveralClusters):
         )
         for request, reply in replies:
             part.source.failed.record(request, reply)
-            if not part.is_retrying and request in part.source.failed:
+            if isinstance(request, Prepare):
+                part.own.append(request.txid)
+            elif not part.is_retrying and request in part.source.failed:
                 part.newest_first_until = monotonic() + _NEWEST_FIRST_S
         return replies
 
@@ -460,15 +466,16 @@ class ManagedParticipant(SeveralClusters):
         return result
 
 
-def _sort_newest_first(requests: list[Request]) -> list[Request]:
-    """Put the requests of branches with a prepare first, and the others by their age. Each branch keeps its order.
+def _put_inherited_last(requests: list[Request], own: Iterable[TxId]) -> list[Request]:
+    """Move the outcomes of inherited branches to the end, newest first.
 
     An instance can inherit hundreds of failing outcomes from another one, and cannot recognise them before they fail.
+    The other requests keep their order, because a client's transaction may depend on its previous one.
     """
-    preparing = {each.txid for each in requests if isinstance(each, Prepare)}
-    others = [each for each in requests if each.txid not in preparing]
-    others.sort(key=lambda each: each.txid, reverse=True)
-    return [each for each in requests if each.txid in preparing] + others
+    inherited = {each.txid for each in requests}
+    inherited.difference_update(own, (each.txid for each in requests if isinstance(each, Prepare)))
+    last = sorted((each for each in requests if each.txid in inherited), key=lambda each: each.txid, reverse=True)
+    return [each for each in requests if each.txid not in inherited] + last
 
 
 def _answer_duplicates(replies: Replies, waiting: Sequence[Request]) -> Replies:

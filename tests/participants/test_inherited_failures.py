@@ -44,3 +44,17 @@ def test_new_transactions_overtake_untried_failures(tmp_path: Path, monkeypatch:
         orders.calls.clear()
         orders.run([*map(Commit, others), Commit(healthy), Prepare(TxId.new(), "new", now_ms + 600_000)])
         assert orders.calls[:2] == ["reserve new", "confirm healthy"]
+
+
+def test_own_branches_keep_their_order_after_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.participants.managed._NEWEST_FIRST_S", 600)
+    now_ms = int(time.time() * 1000)
+    broken, first, second, third = [
+        Prepare(TxId.new(now_ms + at), order, now_ms + 600_000) for at, order in enumerate(["broken", "1", "2", "3"])
+    ]
+    with closing(Orders(tmp_path / "orders.db")) as orders:
+        orders.run([broken, first, second])
+        orders.run([Commit(broken.txid)])
+        orders.calls.clear()
+        orders.run([Commit(first.txid), Commit(second.txid), third])
+        assert orders.calls == ["confirm 1", "confirm 2", "reserve 3"]
