@@ -295,6 +295,9 @@ class DatabaseBacked(ManagedParticipant):
             is_new = self._records.add_if_new(local.session, txid, now_ms, stored.text, ahead)
         if not is_new:
             return self._handle_prepare(local, request, *self._read_branch(local, request))
+        if request.deadline_ms <= clock_ms():  # BEGIN may have waited for a pooler's connection
+            local.roll_back(request)
+            return votes.late_vote()
         return self._run_and_vote(local, request, stored, payload)
 
     def _handle_lone_outcome(self, local: LocalTransaction, request: Commit | Abort) -> Reply:

@@ -300,6 +300,23 @@ def test_lone_prepare_keeps_its_vote_if_its_payload_has_become_invalid(instances
 
 
 @pytest.mark.parametrize("kind", ["postgresql"])
+def test_lone_prepare_that_expires_during_begin_is_not_run(
+    url: str, instances: list[Counter], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = prepare(1)
+
+    def expire(chunk: bytes) -> bytes:
+        if str(request.txid).encode() in chunk:
+            monkeypatch.setattr("raftcoord.participants.database.clock_ms", lambda: request.deadline_ms)
+        return chunk
+
+    with behind_proxy(url, expire) as participant:
+        assert serve(participant, request) == [NO]
+        assert not participant.prepared()
+    assert calls(url) == [(0, 0, 0), (0, 0, 0)]
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
 def test_lone_prepare_of_a_deleted_branch_is_refused(url: str, instances: list[Counter]) -> None:
     request = prepare(1)
     run_sql(url, f"UPDATE raftcoord_participants SET forgotten = '{request.txid}'")
