@@ -201,6 +201,29 @@ def test_rows_written_by_a_trigger_do_not_count(url: str, instances: list[Counte
     commit_branches(instances[0], 2)
 
 
+@pytest.mark.parametrize("kind", ["mariadb"])
+def test_unread_result_of_a_procedure_fails_only_its_request(
+    url: str, instances: list[Counter], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def call_procedure() -> None:
+        with participant._sessions.get_session().connection.cursor() as cursor:
+            cursor.execute("CALL price()")
+            cursor.fetchall()
+
+    run_sql(url, "CREATE PROCEDURE price() SELECT 1")
+    monkeypatch.setattr(
+        "raftcoord.databases.database.Database.synchronous_driver",
+        lambda self: next(each for each in self.drivers if each.name == "mysql-connector"),
+    )
+    with closing(Counter("counter", url)) as participant:
+        participant.after_next_reserve = call_procedure
+        failure, vote = serve(participant, prepare(2), prepare(1))
+        assert isinstance(failure, Exception)
+        assert vote is YES
+        commit_branches(participant, 2)
+    assert calls(url) == [(3, 2, 0), (0, 0, 0)]
+
+
 @contextmanager
 def behind_proxy(url: str, on_request: Callable[[bytes], bytes]) -> Iterator[Counter]:
     port = urlsplit(url).port

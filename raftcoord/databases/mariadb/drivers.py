@@ -532,6 +532,9 @@ class ConnectorSession(_MariaDbSyncSession):
         self._may_have_unread_response = not hasattr(self._inner, "_cmysql")
 
     def execute(self, statement: Statement) -> Result:
+        if self.branch is NO_BRANCH and self._inner.have_next_result:
+            # After a CALL, the driver would return the procedure's next result as the response to this statement.
+            raise SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE)
         if self._may_have_unread_response:
             probe, rows = secrets.randbits(62), []
             with contextlib.suppress(SqlError):
