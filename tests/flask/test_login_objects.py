@@ -415,6 +415,31 @@ def test_commit_listener_reads_related_objects_that_the_commit_has_released(post
     assert seen == ["sale"]
 
 
+@pytest.mark.parametrize("ending", ["commit", "rollback", "failed flush"])
+def test_commit_listener_reads_only_what_a_savepoint_has_kept(post: Post, ending: str) -> None:
+    seen: list[Any] = []
+
+    def view(session: Any) -> None:
+        sa.event.listen(session(), "after_commit", record)
+        session.commit()
+        outer = session.begin_nested()
+        with session.begin_nested():
+            session.get(Item, 950).notes = {"gift": True}
+        if ending == "failed flush":
+            session.add(Cart(id=2))
+            with pytest.raises(sa.exc.IntegrityError), outer:
+                session.flush()
+        else:
+            getattr(outer, ending)()
+
+    def record(session: Any) -> None:
+        if not session.in_nested_transaction():
+            seen.append(find_item(950).notes)
+
+    post(CART, view)
+    assert seen == [{"gift": True} if ending == "commit" else {}]
+
+
 def test_commit_listener_reads_the_values_of_the_last_commit(post: Post) -> None:
     seen: list[Any] = []
 

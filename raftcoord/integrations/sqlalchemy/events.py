@@ -100,6 +100,8 @@ class ExpiredValues:
         self.saved: WeakKeyDictionary[orm.InstanceState[Any], dict[str, Any]] = WeakKeyDictionary()
         """Each object's values. The value of a relationship is a list of WeakObject."""
         self._lent: list[tuple[orm.InstanceState[Any], set[str]]] = []
+        self._overwritten = WeakKeyDictionary[orm.SessionTransaction, list[tuple[_RowValues, dict[str, Any]]]]()
+        """The rows that were flushed in each savepoint, with their earlier values."""
 
     def save(self, session: orm.Session) -> None:
         if not all(map(_is_own, internals.get_listeners(session, "after_commit"))):
@@ -107,8 +109,27 @@ class ExpiredValues:
 
     def save_flushed(self, session: orm.Session) -> None:
         """Update the saved values after a later flush, because its objects may be released before the commit."""
-        if self.saved:
-            self._save_states([orm.attributes.instance_state(each) for each in session.dirty])
+        if not self.saved:
+            return
+        states = [orm.attributes.instance_state(each) for each in session.dirty]
+        savepoint = session.get_nested_transaction()
+        while savepoint is not None and savepoint.parent is not None:
+            self._overwritten.setdefault(savepoint, []).extend((row, dict(row)) for row in map(self._get_row, states))
+            savepoint = savepoint.parent
+        self._save_states(states)
+
+    def discard_flushed(self, savepoint: orm.SessionTransaction) -> None:
+        """Put back the values that were saved before a savepoint that has been rolled back."""
+        for row, earlier in reversed(self._overwritten.pop(savepoint, [])):
+            row.clear()
+            row.update(earlier)
+
+    def _get_row(self, state: Any) -> _RowValues:
+        return _shared_values.setdefault((id(self), state.key), _RowValues())
+
+    def clear(self) -> None:
+        self.saved.clear()
+        self._overwritten.clear()
 
     def _save_states(self, states: list[Any]) -> None:
         for state in states:
@@ -116,7 +137,7 @@ class ExpiredValues:
             for each in loaded_objects.list_loaded_relationships(state, values):
                 values[each.key] = [WeakObject(member) for member in loaded_objects.list_related(state, each)]
             # All objects for one row share their values, so that the newest ones are lent.
-            self.saved[state] = _shared_values.setdefault((id(self), state.key), _RowValues())
+            self.saved[state] = self._get_row(state)
             self.saved[state].update(values)
 
     def lend(self, session: orm.Session) -> None:
