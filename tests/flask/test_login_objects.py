@@ -49,6 +49,7 @@ class Item(Base):
     __tablename__ = "items"
     cents = orm.mapped_column(sa.Integer, primary_key=True)
     cart_id = orm.mapped_column(sa.ForeignKey("carts.id"))
+    discounts = orm.mapped_column(sa.JSON)
     labels = orm.relationship(Label)
     label = orm.relationship(Label, uselist=False, viewonly=True)
     notes = orm.mapped_column(MutableDict.as_mutable(sa.JSON()), default={})
@@ -474,6 +475,17 @@ def test_lock_keeps_a_related_object_that_a_filter_has_hidden(post: Post) -> Non
 
     query = CART.join(Cart.items).outerjoin(Item.label.and_(Label.name != "sale"))
     assert post(query.options(orm.contains_eager(Cart.items).contains_eager(Item.label)), view)
+
+
+def test_lock_does_not_convert_a_dictionary_that_the_view_has_assigned(post: Post) -> None:
+    discounts = {10: (5, "percent")}
+
+    def view(session: Any) -> None:
+        find_item(950).discounts = discounts
+        lock_and_sum(session)
+
+    post(CART, view)
+    assert discounts == {10: (5, "percent")}
 
 
 def test_lock_keeps_the_related_object_that_a_filter_has_chosen(post: Post) -> None:

@@ -5,6 +5,7 @@ Like internals.py, this file uses SQLAlchemy's private names. A ``state`` is an 
 
 from __future__ import annotations
 
+import json
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -93,9 +94,9 @@ class SavedObject:
             if not isinstance(old, dict | list) or isinstance(old, OrderedDict) or type(new) is not type(old):
                 continue
             # The methods of the built-in classes do not mark a Mutable as changed.
-            if isinstance(old, list) and old != new:
+            if isinstance(old, list) and _has_changed(old, new):
                 list.__setitem__(old, slice(None), new)
-            elif isinstance(old, dict) and old != new:
+            elif isinstance(old, dict) and _has_changed(old, new):
                 dict.clear(old)
                 dict.update(old, new)
             self._put_back([each.key])
@@ -119,6 +120,14 @@ class SavedObject:
                 state.dict[name] = self.values[name]
             if (adapter := self._adapters.get(name)) is not None:
                 self.values[name]._sa_adapter, adapter.invalidated = adapter, False
+
+
+def _has_changed(old: Any, new: Any) -> bool:
+    """Return whether two values differ by more than their conversion to JSON, which makes keys strings."""
+    try:
+        return bool(old != new and json.loads(json.dumps(old, default=str)) != new)
+    except (TypeError, ValueError):
+        return True
 
 
 @contextmanager
