@@ -189,7 +189,7 @@ def test_certain_prepare_is_refused_before_the_charge(
 class WithoutXa(Proxy):
     """Turns each XA statement into a syntax error."""
 
-    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, is_request: bool) -> None:
         with suppress(OSError):
             while chunk := source.recv(65536):
                 sink.sendall(re.sub(rb"XA (?=[A-Z])", b"XB ", chunk))

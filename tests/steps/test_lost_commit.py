@@ -41,7 +41,7 @@ class CuttingProxy(Proxy):
     def cut_commit(self, *, arrives: bool) -> None:
         self._arrives = arrives
 
-    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, is_request: bool) -> None:
         with contextlib.suppress(OSError):
             while (chunk := source.recv(65536)) and not self.is_down:
                 if self._arrives is not None and b"COMMIT" in chunk:
