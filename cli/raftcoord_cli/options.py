@@ -324,7 +324,7 @@ def _login_name() -> str:
 
 
 with_who = click.option(
-    "--as", "who", metavar="NAME", default=_login_name, help="Your name, for the audit log. [default: your login name]"
+    "--as", "who", metavar="NAME", default=_login_name, help="Your name, for the audit log. [default: your user name]"
 )
 with_yes = click.option("-y", "--yes", is_flag=True, help="Skip the confirmation prompt.")
 with_days = click.option(

@@ -3,7 +3,7 @@
 A participant is a service that votes on its branch of a transaction and then applies the decision. Derive from
 ``Participant``, follow the obligations below, and test your class with ``raftcoord.participants.conformance``.
 
-The worker (``raftcoord.participants.worker``) calls all methods from one thread, one call at a time. They can be
+``serve`` calls all methods from one thread, one call at a time. They can be
 ``async def``, except ``state_trouble``; each call then has its own event loop. The methods are called as follows:
 
     identity()         once at each start, before anything else
@@ -16,7 +16,7 @@ Obligations
 
 1. ``prepare`` votes yes only after the branch is synced to disk. From then on only ``commit`` or ``abort`` ends the
    branch: no timeout, restart or lost connection may release its locks.
-2. After voting yes, the participant must wait for the outcome, which the worker can fetch from any node.
+2. After voting yes, the participant must wait for the outcome, which ``serve`` can fetch from any node.
 3. ``commit`` of a prepared branch must succeed. If it cannot succeed now (the disk is full), raise an exception; the
    call is retried. Return only when the effect is durable, because the coordinator then forgets the branch.
 4. ``commit`` of a txid that is neither prepared nor committed here raises ``NotPrepared``. If it returned without an
@@ -33,7 +33,7 @@ Obligations
     store them before you return them, and never change them. Instances that share the state return the same digits. The
     cluster accepts one identity per name, so that an empty or restored state cannot take over branches that it does not
     contain. A copy of the state has the same identity, so never run it while the original is running.
-11. While the store is unavailable, methods raise ``StorageError`` or the driver's connection error, and the worker
+11. While the store is unavailable, methods raise ``StorageError`` or the driver's connection error, and ``serve``
     waits. They must work again when the store is back, without a restart. ``run`` returns such errors as replies.
 
 ``raftcoord.core.participant.TABLE`` lists the state transitions for obligations 4, 5, 6 and 8.
@@ -153,7 +153,7 @@ class Participant(abc.ABC):
 
         Raises:
             WrongCluster: A different cluster id is already stored.
-            StorageError: The id cannot be stored now. The worker retries the call.
+            StorageError: The id cannot be stored now. ``serve`` retries the call.
         """
 
     @abc.abstractmethod
@@ -186,10 +186,10 @@ class Participant(abc.ABC):
         """Handle a batch of requests in order. Override this method to use one disk sync per batch.
 
         To defer a request, for example while it waits for a lock, omit it from the result and return it from a later
-        call. A Prepare must be answered no later than the first call after its deadline. The worker calls ``run`` with
+        call. A Prepare must be answered no later than the first call after its deadline. ``serve`` calls ``run`` with
         an empty list at the time that ``due_ms`` returns.
 
-        An exception stops the worker, so raise one only if the participant must be restarted. If it reports an
+        An exception stops ``serve``, so raise one only if the participant must be restarted. If it reports an
         outage and ``serve`` was given a function, ``serve`` creates a new participant instead of exiting.
 
         Returns:
@@ -205,7 +205,7 @@ class Participant(abc.ABC):
     def state_trouble(self) -> str:
         """Return the reason why the state is unavailable, such as "the database is down", or "" if it is available.
 
-        The nodes report this reason to operators. The worker calls this method from a different thread after each
+        The nodes report this reason to operators. ``serve`` calls this method from a different thread after each
         ``run`` and ``prepared`` call.
         """
         return ""
@@ -282,7 +282,7 @@ _PARAMETERS: Final = {
 
 
 def check_methods(participant: Participant) -> None:
-    """Raise LocalProtocolError if the worker cannot call a method of ``participant``."""
+    """Raise LocalProtocolError if ``serve`` cannot call a method of ``participant``."""
     for name, parameters in _PARAMETERS.items():
         check_parameters(getattr(participant, name), parameters)
     if inspect.iscoroutinefunction(participant.state_trouble):

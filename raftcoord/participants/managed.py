@@ -212,7 +212,7 @@ class ManagedParticipant(SeveralClusters):
         the same txid run in order. If another program blocks a prepare, that prepare is retried later so that it does
         not delay the other requests.
 
-        If the caller is a worker, each reply is made available as soon as it is ready. Any other caller waits for the
+        Under ``serve``, each reply is made available as soon as it is ready. Any other caller waits for the
         whole batch.
         """
         part = self._current_branches

@@ -163,7 +163,7 @@ def serve_in_thread(
 ) -> Callable[[], None]:
     """Serve a participant from a background thread until the process exits, and then close it.
 
-    The call returns immediately. Every worker of a web server can make it, if the participant's instances share their
+    The call returns immediately. Every web process can make it, if the participant's instances share their
     store. A forked process does not inherit the thread. In the parent process of a development server's reloader, the
     participant stops when the server process starts its own, or immediately if it is an object with a custom ``close``.
 

@@ -156,7 +156,7 @@ class SqliteParticipant(SeveralClusters):
     def open_accounts(self, accounts: Mapping[str, int]) -> None:
         """Create accounts in one commit.
 
-        Do not call this method while a worker is running.
+        Do not call this method while the participant is being served.
 
         Raises:
             LocalProtocolError: One of the accounts already exists.

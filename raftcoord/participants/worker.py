@@ -1,12 +1,12 @@
-"""The event loop that serves a participant.
+"""The event loop that serves a participant. It is unrelated to the worker that runs undos and tasks.
 
-The worker connects to every node of the cluster and collects their requests. While one batch runs in the participant's
-thread, the worker collects the next batch. Each reply goes to the connection on which the request arrived. A
-participant with its own threads only starts the requests of a batch, and wakes the worker for each reply.
+``Worker`` connects to every node of the cluster and collects their requests. While one batch runs in the participant's
+thread, ``Worker`` collects the next batch. Each reply goes to the connection on which the request arrived. A
+participant with its own threads only starts the requests of a batch, and wakes ``Worker`` for each reply.
 
-The worker checks that a node belongs to the right cluster before it passes on any request. If the outcome of a prepared
-branch is overdue, the worker queries the nodes until one returns the outcome. Other instances can share the
-participant's state, so the worker regularly compares its list of prepared branches with the participant's.
+``Worker`` checks that a node belongs to the right cluster before it passes on any request. If the outcome of a prepared
+branch is overdue, ``Worker`` queries the nodes until one returns the outcome. Other instances can share the
+participant's state, so ``Worker`` regularly compares its list of prepared branches with the participant's.
 """
 
 from __future__ import annotations
