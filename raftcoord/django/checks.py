@@ -89,8 +89,8 @@ def _check_directory(options: conf.AppSettings) -> Iterator[Any]:
     if why := unusable_reason(options.directory):
         yield checks.Warning(
             f"raftcoord cannot write to {options.directory}, so every transaction would fail: {why}",
-            hint='Set RAFTCOORD["DIRECTORY"] to a writable directory, or connect to a cluster with RAFTCOORD_URL. With '
-            "one PostgreSQL or SQLite database, RAFTCOORD_URL=none needs neither.",
+            hint='Set RAFTCOORD["DIRECTORY"] to a writable directory, or remove that setting and connect to a cluster '
+            "with RAFTCOORD_URL. With one PostgreSQL or SQLite database, RAFTCOORD_URL=none needs neither.",
             id="raftcoord.W005",
         )
 

@@ -234,8 +234,8 @@ class Admission:
             )
         if len(refused) > 1:
             raise LocalProtocolError(
-                f"{len(refused)} states were refused under the name {name!r}: {', '.join(refused)}. Stop those "
-                "that you do not want, or name the right one with --identity"
+                f"{len(refused)} states were refused under the name {name!r}: {', '.join(refused)}. Name the "
+                "right one with --identity"
             )
         return refused[0]
 

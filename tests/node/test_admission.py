@@ -186,6 +186,8 @@ async def test_replace_participant_requires_unambiguous_identity() -> None:
         two = (await client.refused("replace_participant", "a", None, "ops")).message
         assert OTHER in two
         assert THIRD in two
+        assert "Stop" not in two  # both have disconnected already, and still count
+        assert "--identity" in two
         assert bound(served) == ONE
         for bad in ("", "nonsense", OTHER.upper(), 7):
             assert "32 hex digits" in (await client.refused("replace_participant", "a", bad, "ops")).message

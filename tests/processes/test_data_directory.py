@@ -165,3 +165,4 @@ def test_django_check_reports_read_only_directory() -> None:
     shown = subprocess.run([sys.executable, "-c", CHECK], capture_output=True, text=True, check=True).stdout
     assert "(raftcoord.W005) raftcoord cannot write to /usr/raftcoord-data" in shown
     assert 'RAFTCOORD["DIRECTORY"]' in shown
+    assert "remove that setting" in shown  # it overrides RAFTCOORD_URL

@@ -309,7 +309,11 @@ class Audit:
                     # still list the transaction.
                     self._report.unknown += 1
                 case BranchStatus.PREPARED if _find_close_reason(row, name) is not None:
-                    fix = f"unless its changes were made manually, serve the participant as {name} to commit the branch"
+                    fix = (
+                        f"serve the participant as {name} to commit the branch. If its changes were already made "
+                        "manually, that would repeat them, so first update only the branch's row; see 'Finish a "
+                        "branch by hand' in the troubleshooting guide"
+                    )
                     self._report_contradiction(txid, name, "prepared", "COMMITTED, and closed by an operator", fix)
                 case BranchStatus.PREPARED if not is_open:
                     shown, fix = "prepared", f"{_COMMIT_ADVICE} while the ledger still has the outcome"

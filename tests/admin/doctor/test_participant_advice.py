@@ -228,6 +228,24 @@ def test_closed_commits_are_listed_until_repaired(site: Site) -> None:
     site.check_money("kept", "prepared", "lost")
 
 
+def test_closed_commit_that_was_paid_by_hand_is_not_paid_again(site: Site) -> None:
+    url = site.urls["bank-b"]
+    site.stop_banks()
+    txid = site.prepare("by-hand")
+    with site.client() as client:
+        until(lambda: not client.node_info()["participants"])
+        client.decide(txid, COMMIT, list(site.urls))
+    site.run("txn", "close", "bank-b", "--all", "--why", "paid by hand", "-y")
+    run_transaction(url, "UPDATE money SET state = 'paid' WHERE ref = 'by-hand'")
+
+    (found,) = site.audit(6)
+    (heading,) = re.findall("see '(.*)' in the troubleshooting guide", found["fix"])
+    (statement,) = re.findall(r"```sql\n(.*?)```", section("troubleshoot.md", heading), re.S)
+    run_transaction(url, statement.replace("TXID", str(txid)).replace("bank-b", "wallet"))
+    site.start_banks()
+    site.check_money("kept", "by-hand")
+
+
 def test_repaired_damage_is_not_listed_again(site: Site) -> None:
     assert "backup.md#restore-a-participants-database" in section("troubleshoot.md", "Damage")
     url = site.urls["bank-b"]
