@@ -302,7 +302,9 @@ class NotKnown(RaftcoordError):
 
 
 class Unavailable(RaftcoordError):
-    """A majority of the nodes could not be reached. The request had no effect, so it is safe to retry.
+    """A majority of the nodes, a database or a participant could not be reached.
+
+    The request had no effect, so it is safe to retry.
 
     Attributes:
         txid: The id of the affected transaction, or None.

@@ -23,8 +23,10 @@ HEAD = """# Roles
 
 With TLS, roles grant access. The role is part of a certificate or token: `raftcoord certs issue ROLE:NAME`. \
 A client is a program,
-an operator a person, and an observer only reads. `own` means: for its own branches. \
-`tests/tls/test_roles.py` makes this table.
+an operator a person, and an observer only reads.
+
+Each row names a request that a node accepts. `yes` means that the role may send it, `-` that the node refuses it, \
+and `own` that the role may send it only for its own branches. `tests/tls/test_roles.py` generates this table.
 
 """
 OWN, OTHER = "a", "b"

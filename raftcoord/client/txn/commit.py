@@ -114,7 +114,8 @@ class CommitProgress(enum.Enum):
 
     NOT_COMMITTED = "not committed; the resolver will roll back its prepared branches"
     COMMITTING_ALONE = (
-        "the commit of its only writing branch, {branch!r}, was interrupted; check that database for the outcome"
+        "the commit of its only writing branch, {branch!r}, was interrupted and may still take effect; wait until the "
+        "server has ended the session, then check that database for the outcome"
     )
     COMMITTED_ALONE = "it is committed"
     PROPOSED = "the outcome is unknown; call resolve() to get it"

@@ -111,7 +111,7 @@ def truth(course: Course) -> str:
         committing = [step for step in course.done if step.what == "commit_one_phase"]
         if not committing or committing[0].session.branch in course.reading:
             return "not committed;"
-        return "check that database" if interrupted is committing[0] else "it is committed"
+        return "has ended the session, then check that database" if interrupted is committing[0] else "it is committed"
     if not proposed:
         return "not committed;"
     if interrupted is proposed[0]:
