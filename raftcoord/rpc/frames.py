@@ -215,6 +215,11 @@ def get_packer() -> Callable[[Any], bytes]:
     return _packer.pack
 
 
+def copy_value(value: Any) -> Any:
+    """Return ``value`` as its receiver would decode it. Unlike ``deepcopy``, this works for every valid payload."""
+    return _unpackb(_packer.pack(value), raw=False)
+
+
 def _is_error_triple(value: Any) -> bool:
     return (
         type(value) is list

@@ -97,6 +97,20 @@ async def test_call_without_a_key_returns_its_last_abort() -> None:
         assert list_prepares(bank)[2:] == [outcome.txid]
 
 
+class AttributeDict(dict[str, Any]):
+    __getattr__ = dict.__getitem__
+
+
+@BOTH_METHODS
+@pytest.mark.parametrize("payload", [memoryview(b"pdf"), AttributeDict(amount=60)], ids=["memoryview", "dict subclass"])
+async def test_key_accepts_the_same_payloads_as_a_txid(method: str, payload: Any) -> None:
+    async with open_shop() as (client, _, _, _):
+        send = getattr(client, method)
+        outcome = await send({"bank": payload}, **KEY)
+        assert outcome
+        assert await send({"bank": payload}, txid=txid_for(**KEY)) == outcome
+
+
 async def test_absent_participant_ends_the_attempts() -> None:
     async with open_shop() as (client, _, seats, bank):
         bank.leave()

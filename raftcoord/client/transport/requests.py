@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import replace
 from typing import Any, Final
 
@@ -35,7 +34,7 @@ from raftcoord.errors import (
     Unavailable,
     VoteMissing,
 )
-from raftcoord.rpc import codes
+from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry import tracing
 from raftcoord.types import Answer, Outcome, Payload, State, TxId, TxnStatus, Verdict
@@ -93,7 +92,8 @@ class RequestExecutor:
         self, operation: Operation[Any, TxnStatus], request: Any, seconds: float, grace: float, retries: RetryOptions
     ) -> Outcome:
         field = "steps" if operation is operations.SAGA else "payloads"
-        payloads = deepcopy(getattr(request, field))  # another task may reuse the caller's objects before a retry
+        # Another task may reuse the caller's objects before a retry.
+        payloads = frames.copy_value(getattr(request, field))
         participants = list(payloads)
         sent_at = 0.0
 
