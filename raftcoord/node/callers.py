@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from enum import Enum, auto
 from typing import Any, Final, Protocol
 
 from raftcoord import limits
@@ -18,6 +19,14 @@ from raftcoord.tls.principals import Principal, Role
 
 _OPERATOR_REASON_PATTERN: Final = re.compile("recorded by |its lock .* was broken by ", re.DOTALL)
 """Prefixes of the reasons that nodes record for an operator's action (core/tables/lost_range.py, locks.py)."""
+
+
+class RepeatWait(Enum):
+    """Where a repeated submit with ``wait="completed"`` waits for the participants; see repeats.py."""
+
+    IN_NODE = auto()
+    IN_CALLER = auto()
+    NOWHERE = auto()
 
 
 class Caller(Protocol):
@@ -44,8 +53,8 @@ class Caller(Protocol):
         """Whether the caller has stopped reading its responses."""
 
     @property
-    def waits_on_repeat(self) -> bool:
-        """Whether the caller waits for the participants itself after TxidUsed; see repeats.py."""
+    def repeat_wait(self) -> RepeatWait:
+        """Where the caller's repeated submits wait for the participants."""
 
 
 OnAnswer = Callable[[Any], None]

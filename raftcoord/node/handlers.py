@@ -48,7 +48,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
 from raftcoord.node.admission import Admission
 from raftcoord.node.audit_log import format_invitation_entry, get_audit_formatter
-from raftcoord.node.callers import Caller, OnAnswer
+from raftcoord.node.callers import Caller, OnAnswer, RepeatWait
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.repeats import CompletionWait
@@ -208,9 +208,9 @@ class RequestHandlers:
         def answer_repeat(decision: Decision) -> None:
             respond = partial(answer, outcome_queries.status_of_decision(decision))
             wait = CompletionWait(self._transactions.delivery, decision, request.payloads, caller, deadline, respond)
-            if request.wait != fields.COMPLETED or wait.is_complete:
+            if request.wait != fields.COMPLETED or wait.is_complete or caller.repeat_wait is RepeatWait.NOWHERE:
                 respond()
-            elif caller.waits_on_repeat:
+            elif caller.repeat_wait is RepeatWait.IN_CALLER:
                 answer(TxidUsed(f"transaction {txid} is decided, but its participants may not have finished", txid))
             else:
                 wait.poll()

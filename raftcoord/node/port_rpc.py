@@ -33,7 +33,7 @@ from raftcoord.errors import (
 )
 from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
-from raftcoord.node.callers import get_allowed_branch
+from raftcoord.node.callers import RepeatWait, get_allowed_branch
 from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import OperationHandler, RequestHandlers
@@ -176,10 +176,10 @@ class RpcCaller:
         "methods",
         "name",
         "principal",
+        "repeat_wait",
         "session",
         "token",
         "version",
-        "waits_on_repeat",
     )
 
     def __init__(
@@ -200,7 +200,7 @@ class RpcCaller:
         self.session = session
         self.version = OLDEST
         """The newest cluster version that the caller supports."""
-        self.waits_on_repeat = False
+        self.repeat_wait = RepeatWait.NOWHERE
         self.name = get_allowed_branch(principal) if session is None else session.name
 
     @property
@@ -292,7 +292,8 @@ class ClientPort:
                 f"role {role[:60]!r} is not served on this port; it serves 'client' and 'participant'"
             )
         conn.context.version = _parse_version(details)
-        conn.context.waits_on_repeat = details.get(WAITS_ON_REPEAT_KEY) is True
+        if details.get(WAITS_ON_REPEAT_KEY) is True:
+            conn.context.repeat_wait = RepeatWait.IN_CALLER
         if principal is not None and conn.principal is None:
             conn.context.token = token_id(details["token"])
         ledger = self._replica.ledger

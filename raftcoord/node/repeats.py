@@ -6,6 +6,9 @@ abort itself, in reverse order, as a saga does.
 
 A caller that loses all nodes during this wait does not get the outcome. Since 0.9, the Python client therefore gets
 TxidUsed instead, as if the transaction were still running. It then fetches the outcome, and waits by itself.
+
+An earlier Python client gets the outcome at once. It would raise InDoubt if this node stopped during the wait, even
+while the other nodes are running. The node therefore waits only for HTTP callers.
 """
 
 from __future__ import annotations

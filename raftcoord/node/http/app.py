@@ -47,7 +47,7 @@ from raftcoord.errors import (
     Unavailable,
 )
 from raftcoord.limits import NodeBounds
-from raftcoord.node.callers import OnAnswer, get_allowed_branch
+from raftcoord.node.callers import OnAnswer, RepeatWait, get_allowed_branch
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.http import dashboard
 from raftcoord.node.http.as_json import (
@@ -151,7 +151,7 @@ class HttpCaller:
     """The caller of one HTTP request."""
 
     unread = False
-    waits_on_repeat = False
+    repeat_wait = RepeatWait.IN_NODE
 
     def __init__(self, principal: Principal | None = None) -> None:
         self.gone = False
