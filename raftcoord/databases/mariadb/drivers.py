@@ -534,15 +534,24 @@ class ConnectorSession(_MariaDbSyncSession):
     def execute(self, statement: Statement) -> Result:
         if self.branch is NO_BRANCH and self._inner.have_next_result:
             # After a CALL, the driver would return the procedure's next result as the response to this statement.
-            raise SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE)
+            # Its flag alone does not show that, because it also stays set if an error has ended the results.
+            self._probe_for_unread_response(SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE))
         if self._may_have_unread_response:
-            probe, rows = secrets.randbits(62), []
-            with contextlib.suppress(SqlError):
-                rows = list(super().execute(Statement(f"SELECT {probe}", reads=True)).rows)
-            if rows != [(probe,)]:
-                raise ConnectionLost("a statement on this connection was interrupted, and its response was not read")
-            self._may_have_unread_response = False
+            self._probe_for_unread_response(
+                ConnectionLost("a statement on this connection was interrupted, and its response was not read")
+            )
         return super().execute(statement)
+
+    def _probe_for_unread_response(self, error: Exception) -> None:
+        """Raise ``error`` if a query receives an earlier statement's response. Later statements then fail too."""
+        self._may_have_unread_response = True
+        probe = secrets.randbits(62)
+        rows = []
+        with contextlib.suppress(SqlError):
+            rows = list(super().execute(Statement(f"SELECT {probe}", reads=True)).rows)
+        if rows != [(probe,)]:
+            raise error
+        self._may_have_unread_response = False
 
     def has_unfinished_result(self) -> bool:
         return bool(self._inner.unread_result or self._inner.have_next_result or self._has_more_results())

@@ -1,0 +1,48 @@
+"""Participants that use mysql-connector can run statements that have several results."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from raftcoord import TxId
+from raftcoord.databases.database import Database
+from raftcoord.participants.database import DatabaseParticipant, VoteNo
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.releases.pairs import Pair
+
+connector = pytest.importorskip("mysql.connector")
+pytestmark = pytest.mark.slow("it runs programs on two releases")
+
+
+class Seats(DatabaseParticipant):
+    schema = ("CREATE PROCEDURE hold_seat() BEGIN SELECT 1; SIGNAL SQLSTATE '45000'; END",)
+
+    def reserve(self, connection: Any, need: str) -> None:
+        try:
+            connection.cursor().callproc("hold_seat")
+        except connector.DatabaseError:
+            if need == "required":
+                raise VoteNo("sold out") from None
+
+    def confirm(self, connection: Any, need: str) -> None:
+        pass
+
+    def cancel(self, connection: Any, need: str) -> None:
+        pass
+
+
+def use_connector() -> None:
+    Database.synchronous_driver = lambda self: next(each for each in self.drivers if each.name == "mysql-connector")
+
+
+def vote_after_failed_procedure(url: str) -> list[str]:
+    use_connector()
+    with closing(Seats("seats", url)) as seats:
+        return [seats.prepare(TxId.new(), need).kind.name for need in ("required", "optional")]
+
+
+def test_procedure_can_fail_after_its_first_result(pair: Pair, mariadb: DatabaseServer) -> None:
+    pair.same(vote_after_failed_procedure, mariadb, result=["NO", "YES"])
