@@ -542,6 +542,14 @@ class ConnectorSession(_MariaDbSyncSession):
             )
         return super().execute(statement)
 
+    def _execute(self, statement: Statement) -> Result:
+        result = super()._execute(statement)
+        if self.branch is NO_BRANCH and self._inner.have_next_result:  # a script or CALL in a participant's schema
+            with contextlib.closing(self._new_cursor()) as cursor:
+                while cursor.nextset():
+                    pass
+        return result
+
     def _probe_for_unread_response(self, error: Exception) -> None:
         """Raise ``error`` if a query receives an earlier statement's response. Later statements then fail too."""
         self._may_have_unread_response = True

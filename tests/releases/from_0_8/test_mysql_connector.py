@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -46,3 +47,17 @@ def vote_after_failed_procedure(url: str) -> list[str]:
 
 def test_procedure_can_fail_after_its_first_result(pair: Pair, mariadb: DatabaseServer) -> None:
     pair.same(vote_after_failed_procedure, mariadb, result=["NO", "YES"])
+
+
+def start_with_script_in_schema(url: str) -> str:
+    class WithScript(Seats):
+        schema = ("CREATE TABLE halls (id INT); SELECT 1; CREATE TABLE seats (id INT)", *Seats.schema)
+
+    use_connector()
+    # As with serve_in_thread, the requests do not run in the thread that has created the participant.
+    with closing(WithScript("seats", url)) as seats, ThreadPoolExecutor(1) as thread:
+        return thread.submit(seats.prepare, TxId.new(), "optional").result().kind.name
+
+
+def test_schema_can_have_several_statements_in_one_string(pair: Pair, mariadb: DatabaseServer) -> None:
+    pair.same(start_with_script_in_schema, mariadb, result="YES")
