@@ -146,12 +146,21 @@ def run(
 def _apply_log_variables(name: str) -> None:
     """Configure logging if a log variable is set and the program has no handler for the participant's log."""
     is_set = os.environ.get(logs.FORMAT_VARIABLE) or os.environ.get(logs.LEVEL_VARIABLE)
-    if not is_set or _log.hasHandlers():
+    root = logging.getLogger()
+    if not is_set or root.handlers or _log.hasHandlers():
         return
+    program_level = root.level
     try:
         logs.log_to_stderr(_LOG_FORMAT, participant=name)
     except ConfigError as error:  # earlier releases start with any value
         _log.warning("participant %s ignores the log variables: %s", name, error)
+        return
+    # The root logger belongs to the program. A handler there would disable a later logging.basicConfig(), and the
+    # level INFO would make libraries such as httpx log URLs that contain secrets.
+    logging.lastResort = root.handlers.pop()
+    package_log = logging.getLogger("raftcoord")
+    package_log.setLevel(package_log.level or root.level)
+    root.setLevel(program_level)
 
 
 def serve_in_thread(
@@ -287,7 +296,7 @@ def _run_with_restarts(
         if participant is not given:
             created.callback(call_in_new_loop, participant.close)
         if stop is None:  # a participant in a thread leaves logging to its program
-            _apply_log_variables(name)  # any earlier, this would disable logging.basicConfig() in ``given``
+            _apply_log_variables(name)  # ``given`` may have configured logging
         warn_of_unserved_clusters(participant, name, names)
         return split_by_cluster(participant, names)
 

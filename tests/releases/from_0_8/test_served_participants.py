@@ -79,6 +79,42 @@ def configure_logging_in_factory() -> bool:
     return "sample" in log.getvalue()
 
 
+def configure_logging_while_serving() -> list[str]:
+    """Configure logging as late as ``on_ready`` would, and return the logged lines."""
+    os.environ["RAFTCOORD_LOG_FORMAT"] = "json"
+
+    def configure(port: int) -> None:
+        logging.basicConfig(format="own %(message)s", level=logging.DEBUG)
+        logging.getLogger("app").debug("sample")
+        logging.getLogger("raftcoord.participants").warning("sample")
+
+    with redirect_stderr(io.StringIO()) as log:
+        while_serving(configure)
+    return [line for line in log.getvalue().splitlines() if "sample" in line]
+
+
+def log_with_other_loggers() -> list[str]:
+    """Return the lines in stderr of a logger with its own file, and of a library that logs at level INFO."""
+    os.environ["RAFTCOORD_LOG_FORMAT"] = "json"
+    logging.getLogger("app").addHandler(logging.FileHandler("app.log"))
+
+    def write(port: int) -> None:
+        logging.getLogger("app").warning("sample")
+        logging.getLogger("httpx").info("GET /?api_key=sample")
+
+    with redirect_stderr(io.StringIO()) as log:
+        while_serving(write)
+    return [line for line in log.getvalue().splitlines() if "sample" in line]
+
+
+def test_logging_can_be_configured_while_serving(pair: Pair) -> None:
+    pair.same(configure_logging_while_serving, result=["own sample", "own sample"])
+
+
+def test_log_variables_add_no_lines_of_other_loggers(pair: Pair) -> None:
+    pair.same(log_with_other_loggers, result=[])
+
+
 def test_factory_can_configure_logging(pair: Pair) -> None:
     pair.same(configure_logging_in_factory, result=True)
 
