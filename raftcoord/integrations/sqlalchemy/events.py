@@ -102,6 +102,8 @@ class ExpiredValues:
         self._lent: list[tuple[orm.InstanceState[Any], set[str]]] = []
         self._overwritten = WeakKeyDictionary[orm.SessionTransaction, list[tuple[_RowValues, dict[str, Any]]]]()
         """The rows that were flushed in each savepoint, with their earlier values."""
+        self._members: dict[Any, WeakObject] = {}
+        """The most recently saved object for each row in a relationship, keyed by the row's identity."""
 
     def save(self, session: orm.Session) -> None:
         if not all(map(_is_own, internals.get_listeners(session, "after_commit"))):
@@ -130,12 +132,29 @@ class ExpiredValues:
     def clear(self) -> None:
         self.saved.clear()
         self._overwritten.clear()
+        self._members.clear()
+
+    def restore_unmapped(self, session: orm.Session, state: Any) -> None:
+        """Give a newly loaded object the unmapped attributes of the one that the view's ``commit()`` has released.
+
+        The listeners have not run yet, and may need those attributes, such as a list of events to publish.
+        """
+        member = self._members.get(state.key)
+        if member is not None and member.is_released:
+            member.copy_unmapped(state.obj(), session, overwrite=True)
+
+    def _get_member(self, session: orm.Session, member: WeakObject) -> Any:
+        newest = self._members.get(member.key, member) if member.is_released else member
+        return newest.get_or_create(session, overwrite=False)
 
     def _save_states(self, states: list[Any]) -> None:
         for state in states:
             values = {name: value for name, value in state.dict.items() if name in state.manager}
             for each in loaded_objects.list_loaded_relationships(state, values):
                 values[each.key] = [WeakObject(member) for member in loaded_objects.list_related(state, each)]
+                self._members.update((member.key, member) for member in values[each.key] if member.state.persistent)
+            if state.key in self._members:
+                self._members[state.key] = WeakObject(state)
             # All objects for one row share their values, so that the newest ones are lent.
             self.saved[state] = self._get_row(state)
             self.saved[state].update(values)
@@ -151,11 +170,11 @@ class ExpiredValues:
             missing = {name: value for name, value in saved.items() if name not in state.dict}
             self._lent.append((state, set(missing)))
             for each in loaded_objects.list_loaded_relationships(state, saved):
-                members = [member.get_or_create(session) for member in saved[each.key]]
+                members = [self._get_member(session, member) for member in saved[each.key]]
                 for weak in (one for member in saved[each.key] for one in (member, *member.referents)):
                     if weak.state not in seen:
                         seen.add(weak.state)
-                        pending.append((weak.state, weak.get_or_create(session)))
+                        pending.append((weak.state, self._get_member(session, weak)))
                 if missing.pop(each.key, None) is not None:
                     relationships.append((state, each.key, members))
             state.dict.update(missing)

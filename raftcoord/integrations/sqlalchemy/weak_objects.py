@@ -37,8 +37,11 @@ class WeakObject:
         """Whether the original object is no longer in memory."""
         return self.state.obj() is None
 
-    def get_or_create(self, session: orm.Session) -> Any:
-        """Return the object or its replacement, without a query. A new replacement has only expired attributes."""
+    def get_or_create(self, session: orm.Session, *, overwrite: bool = True) -> Any:
+        """Return the object or its replacement, without a query. A new replacement has only expired attributes.
+
+        Without ``overwrite``, the replacement keeps the unmapped attributes that it already has.
+        """
         instance = self.state.obj()
         if instance is not None:
             return instance
@@ -51,7 +54,8 @@ class WeakObject:
             state.session_id = session.hash_key
             session.identity_map.add(state)
             session.expire(instance)
-        self._copy_to(orm.attributes.instance_state(instance), session)
+        self.copy_unmapped(instance, session, overwrite=overwrite)
+        self._copy_load_options(orm.attributes.instance_state(instance))
         return instance
 
     def _weaken(self, value: Any) -> Any:
@@ -60,14 +64,18 @@ class WeakObject:
         self.referents.append(WeakObject(orm.attributes.instance_state(value), has_unmapped=False))
         return self.referents[-1]
 
-    def _copy_to(self, state: Any, session: orm.Session) -> None:
-        """Give a replacement what no query can read: the unmapped attributes and the options for lazy loads."""
+    def copy_unmapped(self, instance: Any, session: orm.Session, *, overwrite: bool) -> None:
+        """Give a replacement the unmapped attributes, which no query can read."""
 
         def strengthen(value: Any) -> Any:
             return value.get_or_create(session) if type(value) is WeakObject else value
 
+        values = orm.attributes.instance_dict(instance)
         for name, value in self._unmapped.items():
-            state.dict[name] = _convert(value, strengthen)
+            if overwrite or name not in values:
+                values[name] = _convert(value, strengthen)
+
+    def _copy_load_options(self, state: Any) -> None:
         if not state.load_options:
             state.load_options = self.state.load_options
             state.load_path = self.state.load_path

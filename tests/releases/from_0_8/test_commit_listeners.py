@@ -1,0 +1,82 @@
+"""A commit listener receives the events that a related object collects before and after a view's ``commit()``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from flask import Flask, g
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import orm
+
+from raftcoord.flask import Raftcoord
+from tests.releases.pairs import Pair
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Wallet(Base):
+    __tablename__ = "wallets"
+    id = orm.mapped_column(sa.ForeignKey("users.id"), primary_key=True)
+    cents = orm.mapped_column(sa.Integer, default=100)
+
+    @orm.reconstructor
+    def clear_events(self) -> None:
+        self.events: list[int] = []
+
+    def pay(self, cents: int) -> None:
+        self.cents -= cents
+        self.events = [*self.events, cents]
+
+
+class User(Base):
+    __tablename__ = "users"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+    wallet = orm.relationship(Wallet, uselist=False, lazy="joined")
+
+
+def pay_in_several_commits() -> list[int]:
+    """Return the published events."""
+    app = Flask(__name__)
+    app.config.update(SQLALCHEMY_DATABASE_URI=f"sqlite:///{Path.cwd()}/shop.db", RAFTCOORD_URL="none", TESTING=True)
+    db = SQLAlchemy(app)
+    raft = Raftcoord(db, app)
+    published: list[int] = []
+    with app.app_context():
+        Base.metadata.create_all(db.engine)
+        db.session.add(User(id=1, wallet=Wallet()))
+        db.session.commit()
+
+    @sa.event.listens_for(db.session, "after_commit")
+    def publish(session: Any) -> None:
+        for each in session:
+            if isinstance(each, Wallet):
+                published.extend(each.events)
+                each.clear_events()
+
+    @app.before_request
+    def log_in() -> None:
+        g.user = db.session.get(User, 1)
+
+    @app.post("/")
+    @raft.atomic(timeout=60)
+    def pay() -> str:
+        for cents in 1, 2:
+            g.user.wallet.pay(cents)
+            db.session.commit()
+        wallet = db.session.get_one(Wallet, 1)
+        wallet.pay(3)
+        db.session.commit()
+        return "paid"
+
+    assert app.test_client().post("/").text == "paid"
+    return published
+
+
+@pytest.mark.slow("it runs two programs")
+def test_listener_publishes_the_events_of_every_commit(pair: Pair) -> None:
+    pair.same(pay_in_several_commits, result=[1, 2, 3])
