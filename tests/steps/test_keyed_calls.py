@@ -248,7 +248,12 @@ def test_role_without_rights_on_the_attempts_can_call(
     client = shop.new_client(resources={"orders": f"postgresql://{role}@{shop.orders.url.partition('@')[2]}"})
     results = [client.run(lambda tx: book(tx, seats), key=key, timeout=TIMEOUT_S) for key in "ab"]
     assert results == ["booked", "waiting list"]
-    assert "GRANT" in caplog.text
+
+    warning = next(each for each in caplog.messages if "GRANT" in each)
+    with psycopg.connect(shop.orders.url) as admin:
+        admin.execute(warning.partition("run: ")[2])
+    client.run(lambda tx: book(tx, seats, "ballet"), key="c", timeout=TIMEOUT_S)
+    assert len(shop.store.select_attempts(request_key="")) == 2  # the notes of "first" and "c"
 
 
 def _through_client(shop: Shop, hall: str, **options: Any) -> None:
