@@ -36,6 +36,8 @@ class SavedObject:
         self.filtered |= {name for name in self.values if _filtered.get((id(state), name)) is state}
         self.member_keys: dict[str, list[Any]] = {}
         """The identities of each collection's members, once they are released."""
+        self.expired: list[str] = []
+        """The attributes that raftcoord has expired since, because the object is related to a locked row."""
 
     @property
     def is_reloaded(self) -> bool:

@@ -22,6 +22,7 @@ from sqlalchemy.exc import InvalidRequestError
 
 from raftcoord._internal.log_once import warn_once
 from raftcoord.integrations.sqlalchemy import internals, loaded_objects
+from raftcoord.integrations.sqlalchemy.column_contents import ColumnContents
 from raftcoord.integrations.sqlalchemy.filters import find_filters
 from raftcoord.integrations.sqlalchemy.related_objects import expire_related
 from raftcoord.integrations.sqlalchemy.weak_objects import WeakObject
@@ -79,6 +80,9 @@ class LockedRows:
         }
         """The sizes of the login's collections that may have an unknown filter."""
         self._always_flushes = not session.autoflush  # released programs may rely on this flush
+        self.contents = ColumnContents()
+        for state in session.identity_map.all_states():
+            self.contents.record(state, state.dict)
 
     def restore_filtered(self, deleted_keys: set[Any]) -> None:
         """Put back the login's filtered collections before a retry, unless their refresh has applied the filter."""
@@ -124,7 +128,7 @@ class LockedRows:
             result = _run_buffered(run, reloading, given)
         stale = {each: self._restore(each, filters) for each in saved if each.is_reloaded}
         saved.clear()
-        expired = expire_related(session, list(stale))
+        expired = expire_related(session, list(stale), self.contents)
         with session.no_autoflush:
             for each, names in stale.items():
                 self._reload(each, names)
@@ -170,6 +174,7 @@ class LockedRows:
             self._load(state, saved.list_unloaded())
         saved.restore([], set())
         saved.restore_containers()
+        self.contents.record(state, saved.expired)
         for name, keys in saved.member_keys.items():
             if (state.key, name) in self._joined and name in state.dict:
                 _omit_new_members(state, name, keys)
@@ -178,6 +183,7 @@ class LockedRows:
         state = saved.state
         self._load(state, names)
         saved.restore_equal_collections()
+        self.contents.record(state, state.dict)
         for name in saved.values:
             self._warn_if_filter_may_be_lost(state, name)
         for name in saved.filtered:

@@ -15,11 +15,12 @@ from typing import Any
 from sqlalchemy import orm
 
 from raftcoord.integrations.sqlalchemy import loaded_objects
+from raftcoord.integrations.sqlalchemy.column_contents import ColumnContents
 from raftcoord.integrations.sqlalchemy.filters import find_filters
 from raftcoord.integrations.sqlalchemy.loaded_objects import SavedObject
 
 
-def expire_related(session: orm.Session, locked: list[SavedObject]) -> dict[Any, SavedObject]:
+def expire_related(session: orm.Session, locked: list[SavedObject], contents: ColumnContents) -> dict[Any, SavedObject]:
     """Expire the objects that only the old relationships of ``locked`` lead to. Return them, keyed by state."""
     expired = {}
     pending = list(locked)
@@ -32,7 +33,7 @@ def expire_related(session: orm.Session, locked: list[SavedObject]) -> dict[Any,
             owner.restore_held_collections()
         for state in values:
             if state.obj() is None:
-                expired[state] = _revive_and_expire(session, state, values[state])
+                expired[state] = _revive_and_expire(session, state, values[state], contents)
                 pending.append(expired[state])
     return expired
 
@@ -44,7 +45,9 @@ def _read_attributes(instance: Any) -> dict[str, Any]:
     return {**slots, "__dict__": vars(instance)}
 
 
-def _revive_and_expire(session: orm.Session, state: Any, values: dict[str, Any]) -> SavedObject:
+def _revive_and_expire(
+    session: orm.Session, state: Any, values: dict[str, Any], contents: ColumnContents
+) -> SavedObject:
     instance = state.class_.__new__(state.class_)
     for name, value in values.items():
         object.__setattr__(instance, name, value)
@@ -57,7 +60,7 @@ def _revive_and_expire(session: orm.Session, state: Any, values: dict[str, Any])
     criteria = find_filters(state)  # a lazy load applies these again
     names = []
     if state.mapper.version_id_col is None:  # a new version would let an update from an earlier read succeed
-        names += [name for name in state.dict if name in state.mapper.column_attrs]
+        names += contents.list_unchanged(state)
     for each in loaded_objects.list_loaded_relationships(state, state.dict):
         is_filtered = each.key in saved.filtered or loaded_objects.is_filtered_by_login(state, each.key)
         is_unread = loaded_objects.is_noload(state, each) and not state.dict[each.key]
@@ -65,4 +68,5 @@ def _revive_and_expire(session: orm.Session, state: Any, values: dict[str, Any])
             names.append(each.key)
     if names:  # an empty list would expire everything
         session.expire(instance, names)
+    saved.expired = names
     return saved

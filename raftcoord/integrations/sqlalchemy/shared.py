@@ -230,6 +230,7 @@ class SharedSession:
             try:
                 if each.loaded_names and instance in session:
                     session.refresh(instance, each.loaded_names)
+                    self._locked_rows.contents.record(inspect(instance), each.loaded_names)
             except InvalidRequestError:  # the row is deleted, which matters only if the application has the object
                 if not each.is_released:
                     raise

@@ -1,0 +1,40 @@
+"""Detects the column values, such as JSON, that a view has changed in place.
+
+SQLAlchemy does not detect such a change until the view calls ``flag_modified``, which it may do after a lock. Comparing
+the value with the row would not help, because another request may have changed the row.
+
+A ``state`` is an object's ``InstanceState``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+
+class ColumnContents:
+    """Hashes of the changeable column values, as they were read from the database."""
+
+    def __init__(self) -> None:
+        self._hashes = WeakKeyDictionary[Any, dict[str, int]]()
+
+    def record(self, state: Any, names: Collection[str]) -> None:
+        """Record that the attributes ``names`` have just been read."""
+        if hashes := _hash_changeable_values(state, names):
+            self._hashes.setdefault(state, {}).update(hashes)
+
+    def list_unchanged(self, state: Any) -> list[str]:
+        """Return the names of the loaded columns that a refresh can overwrite without losing a change."""
+        recorded = self._hashes.get(state, {})
+        names = [name for name in state.dict if name in state.mapper.column_attrs]
+        current = _hash_changeable_values(state, names)
+        return [name for name in names if name not in current or current[name] == recorded.get(name)]
+
+
+def _hash_changeable_values(state: Any, names: Collection[str]) -> dict[str, int]:
+    return {
+        name: hash(repr(value))
+        for name, value in state.dict.items()
+        if not isinstance(value, Hashable) and name in names and name in state.mapper.column_attrs
+    }
