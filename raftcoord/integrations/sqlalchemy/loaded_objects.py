@@ -19,8 +19,8 @@ from raftcoord.integrations.sqlalchemy.filters import find_filters
 
 _filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
 """Each filtered collection, or the owner's state for a single object. The key is that state's id and the name."""
-_filtered_by_login: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
-"""The relationships to a single object that a login has filtered, keyed by the owner's state."""
+_filtered_by_hook: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
+"""The relationships to a single object that a hook has filtered, keyed by the owner's state."""
 
 
 class SavedObject:
@@ -134,7 +134,7 @@ def _has_changed(old: Any, new: Any) -> bool:
 
 @contextmanager
 def save_loaded_objects(
-    session: orm.Session, filters: set[Any], *, is_login: bool = False
+    session: orm.Session, filters: set[Any], *, is_hook: bool = False
 ) -> Iterator[list[SavedObject]]:
     """Save each object just before a query of the block can overwrite it. Saving all would slow down loops.
 
@@ -159,10 +159,10 @@ def save_loaded_objects(
             before = getattr(saved[state.key], "values", {})
             for each in list_loaded_relationships(state, state.dict):
                 if filters & {each, each.mapper} and state.dict[each.key] is not before.get(each.key, ...):
-                    if each.uselist or not is_login:
+                    if each.uselist or not is_hook:
                         mark_filtered(state, each.key)
                     else:
-                        _filtered_by_login.setdefault(state, set()).add(each.key)
+                        _filtered_by_hook.setdefault(state, set()).add(each.key)
     finally:
         objects.get = original
         if not is_nested:
@@ -175,10 +175,10 @@ def mark_filtered(state: Any, name: str) -> None:
         _filtered[id(state), name] = state.dict[name] if state.mapper.relationships[name].uselist else state
 
 
-def is_filtered_by_login(state: Any, name: str) -> bool:
-    """Return whether a login's query has filtered the relationship ``name``, which refers to a single object."""
+def is_filtered_by_hook(state: Any, name: str) -> bool:
+    """Return whether a hook's query has filtered the relationship ``name``, which refers to a single object."""
     loads = _list_loads(state, state.mapper.relationships[name])
-    return name in _filtered_by_login.get(state, ()) or any(each._extra_criteria for each in loads)
+    return name in _filtered_by_hook.get(state, ()) or any(each._extra_criteria for each in loads)
 
 
 def is_noload(state: Any, relationship: Any) -> bool:

@@ -1,11 +1,13 @@
-"""Makes a view's locking queries refresh what a login has read before the lock.
+"""Makes a view's locking queries refresh what a hook has read before the lock.
+
+Here, a hook is a Flask request hook or a FastAPI dependency.
 
 SQLAlchemy's ``populate_existing`` does that, but it also discards relationships and unflushed changes, so they are read
 again or put back. A filtered collection cannot be read again, because only its own query has the filter.
 
 related_objects.py makes the objects in those relationships current too.
 
-Released programs rely on the refresh. If a login's ``contains_eager`` shows no filter, its collection is therefore read
+Released programs rely on the refresh. If a hook's ``contains_eager`` shows no filter, its collection is therefore read
 again, with a warning if it gains members.
 """
 
@@ -54,7 +56,7 @@ def run_and_mark_filtered(session: Session, run: Callable[..., Any], statement: 
         filters = {each for each in filters if isinstance(each, orm.RelationshipProperty)}
     if not filters or _streams(statement, given):
         return run(statement)
-    with loaded_objects.save_loaded_objects(session, filters, is_login=not is_view):
+    with loaded_objects.save_loaded_objects(session, filters, is_hook=not is_view):
         return _run_buffered(run, statement, given)
 
 
@@ -70,7 +72,7 @@ class LockedRows:
             for state in session.identity_map.all_states()
             for name in loaded_objects.find_filtered_collections(state)
         }
-        """The members of the collections that the login has filtered."""
+        """The members of the collections that the hook has filtered."""
         filtered = {(owner.key, name) for owner, name in self._filtered}
         self._joined: dict[tuple[Any, str], int] = {
             (state.key, name): len(members)
@@ -78,14 +80,14 @@ class LockedRows:
             for name, members in loaded_objects.guess_joined_collections(state).items()
             if (state.key, name) not in filtered
         }
-        """The sizes of the login's collections that may have an unknown filter."""
+        """The sizes of the hook's collections that may have an unknown filter."""
         self._always_flushes = not session.autoflush  # released programs may rely on this flush
         self.contents = ColumnContents()
         for state in session.identity_map.all_states():
             self.contents.record(state, state.dict)
 
     def restore_filtered(self, deleted_keys: set[Any]) -> None:
-        """Put back the login's filtered collections before a retry, unless their refresh has applied the filter."""
+        """Put back the hook's filtered collections before a retry, unless their refresh has applied the filter."""
         session = self._session
         restored = []  # a nested collection's owner must stay in memory until its own collection is restored
         for (owner, name), members in self._filtered.items():
@@ -106,8 +108,8 @@ class LockedRows:
             collection = state.mapper.relationships[name]
             warn_once(
                 _log,
-                f"a lock or retry reloads all members of {collection}. If the login has filtered them with "
-                f"contains_eager, that filter is lost; use selectinload({collection}.and_(...)) instead",
+                f"a lock or retry reloads all members of {collection}. If a request hook or dependency has filtered "
+                f"them with contains_eager, that filter is lost; use selectinload({collection}.and_(...)) instead",
             )
 
     def execute(self, run: Callable[..., Any], statement: Any, given: Mapping[str, Any]) -> Any:
@@ -219,7 +221,7 @@ def _unload_unread_relationships(state: Any, names: list[str]) -> None:
 
 
 def _omit_new_members(state: Any, name: str, old_keys: list[Any]) -> None:
-    """Limit a related object's collection to its old members and order, because the login may have filtered it."""
+    """Limit a related object's collection to its old members and order, because the hook may have filtered it."""
     members = {orm.attributes.instance_state(each).key: each for each in loaded_objects.list_members(state, name)}
     old = [members[key] for key in old_keys if key in members]
     if list(members) != old_keys:
@@ -227,6 +229,6 @@ def _omit_new_members(state: Any, name: str, old_keys: list[Any]) -> None:
     if len(old) < len(members):
         warn_once(
             _log,
-            f"a lock adds no members to {state.mapper.relationships[name]}, because the login may have filtered them "
-            "with contains_eager. If the view needs all members, load them with selectinload in the login",
+            f"a lock adds no members to {state.mapper.relationships[name]}, because a request hook or dependency may "
+            "have filtered them with contains_eager. If the view needs all members, load them there with selectinload",
         )

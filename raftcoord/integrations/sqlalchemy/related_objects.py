@@ -62,7 +62,7 @@ def _revive_and_expire(
     if state.mapper.version_id_col is None:  # a new version would let an update from an earlier read succeed
         names += contents.list_unchanged(state)
     for each in loaded_objects.list_loaded_relationships(state, state.dict):
-        is_filtered = each.key in saved.filtered or loaded_objects.is_filtered_by_login(state, each.key)
+        is_filtered = each.key in saved.filtered or loaded_objects.is_filtered_by_hook(state, each.key)
         is_unread = loaded_objects.is_noload(state, each) and not state.dict[each.key]
         if not is_unread and (not is_filtered or each.mapper in criteria):
             names.append(each.key)
