@@ -54,6 +54,7 @@ def test_tls_cluster_starts_and_rotates_authority(directory: Path) -> None:
     assert "reissued" in output
     output = _until_ready(3)
     assert "these files trust only the new authority" in output
+    assert "delete" not in output  # authority.pem has the new authority's key
     assert json.loads(run("status", "-o", "json").output)["leader"] == "n1"
 
 
@@ -215,6 +216,11 @@ def test_init_creates_only_missing_credential_lists(directory: Path) -> None:
     assert "created revoked" in run("certs", "init").output
     assert revoked.read_text() == ""
     assert "observer:grafana" in tokens.read_text()
+
+
+def test_advice_for_missing_name_keeps_older_option(directory: Path) -> None:
+    assert "certs revoke client:NAME" in run("certs", "revoke", code=2).output
+    assert "certs revoke --older client:NAME" in run("certs", "revoke", "--older", code=2).output
 
 
 def test_show_lists_symlinked_certificates(directory: Path) -> None:

@@ -49,9 +49,9 @@ class Site:
         self.cluster = LocalCluster(self.config, throwaway=True)
         self.install("node.n1.pem", "tokens", "revoked")
 
-    def certs(self, *arguments: str) -> str:
+    def certs(self, *arguments: str, code: int = 0) -> str:
         result = CliRunner().invoke(main, ["certs", *arguments, "-c", str(self.admin / "cluster.yaml")])
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == code, result.output
         return result.output
 
     def install(self, *names: str) -> None:
@@ -116,6 +116,16 @@ def test_rotation_keeps_tokens_and_its_advice_ends_them(site: Site) -> None:
     until(lambda: site.accepted(site.admin / "certs") == [".pem"] * 3 + [".token"] * 2)
 
 
+def test_replaced_token_works_until_node_has_new_list(site: Site) -> None:
+    old = site.old / "observer.grafana.token"
+    assert "copy the file 'tokens' to every node" in " ".join(site.certs("renew", "--help").split())
+    site.certs("issue", "--token", "observer:grafana")
+    assert site.get_status(old)
+    site.install("tokens")
+    until(lambda: not site.get_status(old))
+    assert site.get_status(site.admin / "certs" / old.name)
+
+
 def test_nothing_in_lost_directory_works_after_its_replacement(site: Site) -> None:
     shutil.rmtree(site.admin)
     site.admin.mkdir()
@@ -153,6 +163,9 @@ def test_revoking_own_certificate_reaches_node(site: Site) -> None:
     site.certs("issue", OPERATOR)
     site.certs("revoke", "--resend")
     assert not site.get_status(site.old / "client.shop.pem")
+    assert "it was revoked" in site.certs("show", "-o", "json", code=2)
+    (site.admin / "certs" / "client.shop.pem").unlink()
+    assert "client:shop" not in site.certs("show")
 
 
 def test_doctor_stops_warning_when_mode_is_repaired(site: Site) -> None:
