@@ -124,8 +124,8 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
         if token or Principal(Role.NODE, node.name) in wanted:
             file = "tokens" if token else f"node.{node.name}.pem"
             told += f"\ncopy {_certs_directory(config) / file} into the certs folder of {node.name} on {node.peer.host}"
-    if token and other_members(config):
-        told += "\nEvery node that runs from another directory needs that file, even if it is not listed here"
+    if token:
+        told += f"\nEvery node that runs from another directory needs a copy of {_certs_directory(config) / 'tokens'}"
     written = "\n".join(f"issued {path}" for path in issued)
     output.print_result(
         {"issued": [str(path) for path in issued]},

@@ -119,7 +119,7 @@ def test_rotation_keeps_tokens_and_its_advice_ends_them(site: Site) -> None:
 def test_replaced_token_works_until_node_has_new_list(site: Site) -> None:
     old = site.old / "observer.grafana.token"
     assert "copy the file 'tokens' to every node" in " ".join(site.certs("renew", "--help").split())
-    site.certs("issue", "--token", "observer:grafana")
+    assert f"needs a copy of {site.admin}/certs/tokens" in site.certs("issue", "--token", "observer:grafana")
     assert site.get_status(old)
     site.install("tokens")
     until(lambda: not site.get_status(old))
