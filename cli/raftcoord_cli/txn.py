@@ -157,7 +157,8 @@ def _find_latest_attempt(key: str | None, created_ms: int | None, config: Config
             if following.state is State.UNDECIDED and not client.why(following.txid).timeline:
                 break
             answer = following
-    if answer.state is State.UNDECIDED and number == 0:
+        is_unknown = answer.state is State.UNDECIDED and number == 0 and not client.why(answer.txid).timeline
+    if is_unknown:
         output.print_progress("No attempt is recorded. Check that the key and the time are exactly those submitted.")
     elif answer.cause is not None and answer.cause.retryable:
         output.print_progress("This abort is temporary. To finish the request, submit it with the same key and time.")

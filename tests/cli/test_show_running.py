@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raftcoord import Client, TxId
+from raftcoord import Client, TxId, txid_for
 from raftcoord.config import Config
 from tests.support.shell import Shell
 from tests.support.until import until
@@ -30,3 +30,20 @@ def test_running_transaction_shows_progress_and_no_decision(config: Config, clie
     assert fields["waits for"]
     assert "{" not in shown
     assert "already decided" not in shown
+
+
+def test_key_of_running_first_attempt_is_not_reported_as_unknown(config: Config, client: Client) -> None:
+    created_ms = TxId.new().ms
+    txid = txid_for("running", created_ms)
+    command = ("txn", "show", "--key", "running", "--created-ms", str(created_ms))
+    for _ in range(2):  # the lookup itself must not count as an attempt
+        assert "No attempt is recorded" in Shell(config).run(*command).stdout
+    with ThreadPoolExecutor(1) as thread, client.lock("keyed-seat"):
+        thread.submit(client.submit, {"seats": 1}, txid=txid, locks=["keyed-seat"], timeout=60)
+        try:
+            until(lambda: client.show(txid), "the node runs the transaction")
+            shown = Shell(config).run(*command)
+        finally:
+            client.resolve(txid)
+    assert str(txid) in shown.stdout
+    assert "No attempt is recorded" not in shown.stdout
