@@ -9,18 +9,23 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftcoord import AsyncClient
+from raftcoord._internal.env import wall_ms
 from raftcoord._internal.loops import wait_until
 from raftcoord.core.tables.version import NEWEST
-from raftcoord.errors import RaftcoordError
+from raftcoord.errors import InDoubt, RaftcoordError, Unavailable
+from raftcoord.participants.serve import serve_in_thread
+from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.schema import connect
 from raftcoord.tools.drills import under_load
+from raftcoord.tools.drills.banks import read_books
 from raftcoord.tools.drills.cluster import DrillCluster
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.faults.nodes import wipe_node
@@ -39,6 +44,7 @@ VERSION_BEFORE = 6
 """The version of a cluster that was founded with it."""
 EARLIER = ("c6556bf5", "6362dbdb", "0701c22b", "c087821b", BEFORE, "7180de2a")
 """The other releases that can share a cluster with this one."""
+KEYS_CREATED_MS = wall_ms()
 
 
 @pytest.fixture(scope="session")
@@ -91,6 +97,57 @@ async def contending_for_lock(cluster: DrillCluster) -> AsyncIterator[None]:
     assert tokens == sorted(set(tokens))
 
 
+@asynccontextmanager
+async def paying_with_keys(cluster: DrillCluster) -> AsyncIterator[None]:
+    """Two clients submit each key during the block, and then repeat all keys, including those of earlier blocks.
+
+    Each key must be paid once.
+    """
+
+    async def pay(client: AsyncClient, number: int) -> bool:
+        payloads = {"till": [{"op": "add", "key": "paid", "amount": 1}]}
+        try:
+            outcome = await client.submit(payloads, key=f"pay {number}", created_ms=KEYS_CREATED_MS)
+        except (InDoubt, Unavailable):
+            return False
+        assert outcome, outcome.reason
+        return True
+
+    async def pay_twice(number: int) -> None:
+        calls = [wait_until(partial(pay, client, number), 120) for client in cluster.clients[:2]]
+        assert await asyncio.gather(*calls) == [True, True]
+
+    async def pay_new_keys() -> int:
+        count = read_books(path).balances["paid"]
+        while not is_over:
+            await pay_twice(count)
+            count += 1
+            await asyncio.sleep(0.05)
+        return count
+
+    async def has_finished() -> bool:
+        decisions = [await link.fetch_open_decisions() for link in cluster.links.values()]
+        return not any("till" in row["outstanding"] for rows in decisions for row in rows)
+
+    path = cluster.directory / "till.db"
+    with closing(SqliteParticipant(path)) as till:
+        till.open_accounts_once({"paid": 0})
+    stop = serve_in_thread(partial(SqliteParticipant, path), "till", cluster.config)
+    is_over = False
+    paying = asyncio.create_task(pay_new_keys())
+    try:
+        yield
+        is_over = True
+        count = await paying
+        for number in range(count):
+            await pay_twice(number)
+        assert await wait_until(has_finished, 120)
+        assert read_books(path).balances == {"paid": count}
+    finally:
+        paying.cancel()
+        await asyncio.to_thread(stop)
+
+
 def rolling_to(source: Path, nodes_max: int = 3) -> FaultAction:
     """SIGTERM of each node in turn that runs another release, the leader last, and its start with the one
     in ``source``.
@@ -100,7 +157,7 @@ def rolling_to(source: Path, nodes_max: int = 3) -> FaultAction:
         yield FaultStep(f"{nodes_max} nodes at most are restarted with the release in {source}")
         leader = await cluster.find_leader()
         others = [name for name in cluster.nodes if chosen_for(cluster.config_path, name) != source]
-        async with contending_for_lock(cluster):
+        async with contending_for_lock(cluster), paying_with_keys(cluster):
             for name in sorted(others, key=lambda name: name == leader.name)[:nodes_max]:
                 await cluster.stop(name)
                 choose(cluster.config_path, name, source)
