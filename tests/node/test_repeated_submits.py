@@ -226,6 +226,23 @@ async def test_duplicate_returns_its_known_outcome_when_all_nodes_stop() -> None
         assert duplicate.result() == await first
 
 
+async def test_duplicate_compares_its_payloads_at_another_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_shop() as (client, nodes, seats, _):
+        seats.script["prepare"] = SILENCE
+        first = asyncio.ensure_future(client.submit(BOOKING, timeout=30, **KEY))
+        await async_until(lambda: seats.silent)
+        duplicate = asyncio.ensure_future(client.submit(BOOKING, timeout=30, **KEY))
+        assert await is_still_waiting(duplicate)
+        unanswered = asyncio.Event()
+        monkeypatch.setattr(nodes[0].node.handlers, "_start_transaction", lambda *_, **__: unanswered.set())
+        seats.speak(YES)
+        await unanswered.wait()
+        await nodes[0].node.stop()
+        nodes[1].consensus.log.lead(nodes[1].consensus)
+        assert await duplicate == await first
+        assert len(list_prepares(seats)) == 1
+
+
 async def test_leader_keeps_the_order_while_an_undo_is_slow() -> None:
     async with open_shop() as (client, nodes, seats, bank):
         await Bank("mail", prepare=NO).join(*nodes)

@@ -256,11 +256,13 @@ class RequestExecutor:
             try:  # the txid is decided, so a node answers this submit from its ledger
                 return await self._send_request(operation, request, deadline)
             except TxidUsed as error:
+                # Without a recorded outcome, the node is still running the txid, and cannot compare the payloads yet.
                 if error.recorded is not None:
                     raise
-            except (Unavailable, Overloaded, RequestInDoubt):
+            except RequestInDoubt:
+                pass  # the node has stopped, and another one can compare them
+            except (Unavailable, Overloaded):
                 break
-            # This node is still running the txid, and has no decision to compare the payloads with.
             await self._nodes.runtime.sleep(_POLL_S)
         raise InDoubt(txid, "the txid already has an outcome, but no node confirmed in time that the payloads match")
 
