@@ -13,7 +13,7 @@ import copy
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -142,6 +142,19 @@ class ExpiredValues:
         member = self._members.get(state.key)
         if member is not None and member.is_released:
             member.copy_unmapped(state.obj(), session, overwrite=True)
+            self._track(state)
+
+    def track_revived(self, states: Iterable[Any]) -> None:
+        """Continue to track the objects that a lock has released and revived."""
+        for state in states:
+            if state.key in self._members:
+                self._track(state)
+
+    def _track(self, state: Any) -> None:
+        instance = state.obj()  # this reference keeps it in memory until it is tracked
+        if instance is not None and state.persistent:
+            member = self._members[state.key] = WeakObject(state)
+            member.save_again_on_release()  # the view may still remove events, which must not come back
 
     def _get_member(self, session: orm.Session, member: WeakObject) -> Any:
         newest = self._members.get(member.key, member) if member.is_released else member
@@ -152,9 +165,10 @@ class ExpiredValues:
             values = {name: value for name, value in state.dict.items() if name in state.manager}
             for each in loaded_objects.list_loaded_relationships(state, values):
                 values[each.key] = [WeakObject(member) for member in loaded_objects.list_related(state, each)]
-                self._members.update((member.key, member) for member in values[each.key] if member.state.persistent)
+                for member in values[each.key]:
+                    self._track(member.state)
             if state.key in self._members:
-                self._members[state.key] = WeakObject(state)
+                self._track(state)
             # All objects for one row share their values, so that the newest ones are lent.
             self.saved[state] = self._get_row(state)
             self.saved[state].update(values)

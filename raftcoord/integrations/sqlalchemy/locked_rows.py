@@ -131,6 +131,7 @@ class LockedRows:
         stale = {each: self._restore(each, filters) for each in saved if each.is_reloaded}
         saved.clear()
         expired = expire_related(session, list(stale), self.contents)
+        session._expired_values.track_revived(expired)
         with session.no_autoflush:
             for each, names in stale.items():
                 self._reload(each, names)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import gc
 import traceback
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -27,8 +28,7 @@ class WeakObject:
         self.loaded_names = [each.key for each in attributes if each.key in state.dict]
         self.referents: list[WeakObject] = []
         """The mapped objects in the unmapped attributes."""
-        unmapped = _read_unmapped_attributes(state) if has_unmapped else {}
-        self._unmapped = {name: _convert(value, self._weaken) for name, value in unmapped.items()}
+        self._save_unmapped(state.dict if has_unmapped else {})
         # No query returns an object that is outside the session, so keeping it is both harmless and necessary.
         self._outside_session = None if state.persistent else state.obj()
 
@@ -57,6 +57,15 @@ class WeakObject:
         self.copy_unmapped(instance, session, overwrite=overwrite)
         self._copy_load_options(orm.attributes.instance_state(instance))
         return instance
+
+    def save_again_on_release(self) -> None:
+        """Make a replacement receive the object's last unmapped attributes instead of its current ones."""
+        values = self.state.dict
+        self._release_callback = weakref.ref(self.state.obj(), lambda _: self._save_unmapped(values))
+
+    def _save_unmapped(self, values: dict[str, Any]) -> None:
+        unmapped = _read_unmapped_attributes(self.state, values)
+        self._unmapped = {name: _convert(value, self._weaken) for name, value in unmapped.items()}
 
     def _weaken(self, value: Any) -> Any:
         if not hasattr(type(value), "_sa_class_manager"):
@@ -96,10 +105,10 @@ def release_variables(error: BaseException) -> None:
         release_variables(each)
 
 
-def _read_unmapped_attributes(state: Any) -> dict[str, Any]:
+def _read_unmapped_attributes(state: Any, values: dict[str, Any]) -> dict[str, Any]:
     """Return what the application has set on an object, except for the caches of properties and proxies."""
     found = {}
-    for name, value in state.dict.items():
+    for name, value in values.items():
         if value is state or name in state.manager or name.startswith("_AssociationProxy_"):
             continue
         is_cached = any(hasattr(vars(each).get(name), "__get__") for each in state.class_.__mro__)

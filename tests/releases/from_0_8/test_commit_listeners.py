@@ -39,7 +39,37 @@ class User(Base):
     wallet = orm.relationship(Wallet, uselist=False, lazy="joined")
 
 
-def pay_in_several_commits() -> list[int]:
+def pay_in_several_commits(session: Any, published: list[int]) -> None:
+    for cents in 1, 2:
+        g.user.wallet.pay(cents)
+        session.commit()
+    wallet = session.get_one(Wallet, 1)
+    wallet.pay(3)
+    session.commit()
+
+
+def publish_after_each_commit(session: Any, published: list[int]) -> None:
+    def pay(wallet: Wallet, cents: int) -> None:
+        wallet.pay(cents)
+        session.commit()
+        published.extend(wallet.events)
+        wallet.clear_events()
+
+    for cents in 1, 2, 3:
+        pay(g.user.wallet, cents)
+
+
+def publish_after_each_lock(session: Any, published: list[int]) -> None:
+    session.commit()
+    for cents in 1, 2, 3:
+        g.user.wallet.pay(cents)
+        session.scalars(sa.select(User).options(orm.lazyload(User.wallet)).with_for_update()).one()
+        published.extend(g.user.wallet.events)
+        g.user.wallet.clear_events()
+        session.expire(g.user)
+
+
+def run_view(name: str) -> list[int]:
     """Return the published events."""
     app = Flask(__name__)
     app.config.update(SQLALCHEMY_DATABASE_URI=f"sqlite:///{Path.cwd()}/shop.db", RAFTCOORD_URL="none", TESTING=True)
@@ -65,12 +95,7 @@ def pay_in_several_commits() -> list[int]:
     @app.post("/")
     @raft.atomic(timeout=60)
     def pay() -> str:
-        for cents in 1, 2:
-            g.user.wallet.pay(cents)
-            db.session.commit()
-        wallet = db.session.get_one(Wallet, 1)
-        wallet.pay(3)
-        db.session.commit()
+        globals()[name](db.session, published)
         return "paid"
 
     assert app.test_client().post("/").text == "paid"
@@ -79,4 +104,10 @@ def pay_in_several_commits() -> list[int]:
 
 @pytest.mark.slow("it runs two programs")
 def test_listener_publishes_the_events_of_every_commit(pair: Pair) -> None:
-    pair.same(pay_in_several_commits, result=[1, 2, 3])
+    pair.same(run_view, "pay_in_several_commits", result=[1, 2, 3])
+
+
+@pytest.mark.slow("it runs two programs")
+@pytest.mark.parametrize("view", ["publish_after_each_commit", "publish_after_each_lock"])
+def test_events_that_the_view_has_removed_are_not_published_again(pair: Pair, view: str) -> None:
+    pair.same(run_view, view, result=[1, 2, 3])
