@@ -141,7 +141,11 @@ class ExpiredValues:
         """
         member = self._members.get(state.key)
         if member is not None and member.is_released:
+            missing = [each.key for each in member.referents if each.key not in session.identity_map]
             member.copy_unmapped(state.obj(), session, overwrite=True)
+            for key in missing:  # the copy has created these objects without a query, so no reconstructor has run
+                if (referent := session.identity_map.get(key)) is not None:
+                    self.restore_unmapped(session, orm.attributes.instance_state(referent))
             self._track(state)
 
     def track_revived(self, states: Iterable[Any]) -> None:
@@ -155,6 +159,9 @@ class ExpiredValues:
         if instance is not None and state.persistent:
             member = self._members[state.key] = WeakObject(state)
             member.save_again_on_release()  # the view may still remove events, which must not come back
+            for each in member.referents:
+                if each.key not in self._members:
+                    self._track(each.state)
 
     def _get_member(self, session: orm.Session, member: WeakObject) -> Any:
         newest = self._members.get(member.key, member) if member.is_released else member

@@ -69,6 +69,17 @@ def publish_after_each_lock(session: Any, published: list[int]) -> None:
         session.expire(g.user)
 
 
+def pay_from_remembered_wallet(session: Any, published: list[int]) -> None:
+    session.add(User(id=2, wallet=Wallet()))
+    session.flush()
+    session.expire_all()
+    g.user.wallet.sponsor = session.get_one(Wallet, 2)
+    session.commit()
+    g.user.wallet.pay(1)
+    session.get_one(Wallet, 2).pay(1)
+    session.commit()
+
+
 def run_view(name: str) -> list[int]:
     """Return the published events."""
     app = Flask(__name__)
@@ -111,3 +122,8 @@ def test_listener_publishes_the_events_of_every_commit(pair: Pair) -> None:
 @pytest.mark.parametrize("view", ["publish_after_each_commit", "publish_after_each_lock"])
 def test_events_that_the_view_has_removed_are_not_published_again(pair: Pair, view: str) -> None:
     pair.same(run_view, view, result=[1, 2, 3])
+
+
+@pytest.mark.slow("it runs two programs")
+def test_object_in_an_unmapped_attribute_keeps_its_own_attributes(pair: Pair) -> None:
+    pair.same(run_view, "pay_from_remembered_wallet", result=[1, 1])
