@@ -8,7 +8,8 @@ A ``state`` is an object's ``InstanceState``.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable
+import json
+from collections.abc import Collection
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -34,7 +35,25 @@ class ColumnContents:
 
 def _hash_changeable_values(state: Any, names: Collection[str]) -> dict[str, int]:
     return {
-        name: hash(repr(value))
+        name: _hash_content(value)
         for name, value in state.dict.items()
-        if not isinstance(value, Hashable) and name in names and name in state.mapper.column_attrs
+        if _is_changeable(value) and name in names and name in state.mapper.column_attrs
     }
+
+
+def _is_changeable(value: Any) -> bool:
+    """Return whether a value can change in place. An immutable class defines its own hash."""
+    method: object = type(value).__hash__
+    return value is not None and method in (None, object.__hash__)
+
+
+def _hash_content(value: Any) -> int:
+    try:
+        return hash(json.dumps(value, default=_describe))
+    except (TypeError, ValueError, RecursionError):  # a cycle, or a key that JSON does not allow
+        return hash(repr(value))
+
+
+def _describe(value: Any) -> object:
+    """Return a value's repr and its attributes, which the repr may omit."""
+    return repr(value), object.__getstate__(value) if _is_changeable(value) else None

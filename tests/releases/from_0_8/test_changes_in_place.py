@@ -23,10 +23,32 @@ class Base(orm.DeclarativeBase):
     pass
 
 
+class Document:
+    """A value whose hash and repr do not depend on its content."""
+
+    def __init__(self, content: Any) -> None:
+        self.content = content
+
+    def __getitem__(self, key: str) -> Any:
+        return self.content[key]
+
+
+class DocumentType(sa.TypeDecorator[Any]):
+    impl = sa.JSON
+    cache_ok = True
+
+    def process_bind_param(self, value: Any, dialect: Any) -> Any:
+        return {"items": value["items"]}
+
+    def process_result_value(self, value: Any, dialect: Any) -> Any:
+        return Document(value)
+
+
 class Cart(Base):
     __tablename__ = "carts"
     id = orm.mapped_column(sa.ForeignKey("users.id"), primary_key=True)
     plain = orm.mapped_column(sa.JSON, default={"items": []})
+    custom = orm.mapped_column(DocumentType, default={"items": []})
     mutable = orm.mapped_column(MutableDict.as_mutable(sa.JSON()), default={"items": []})
 
 
@@ -79,7 +101,7 @@ def run_view(name: str) -> list[list[str]]:
         return items
 
     results = []
-    for column in "plain", "mutable":
+    for column in "plain", "custom", "mutable":
         for place in "hook", "view", "retry":
             with app.app_context():
                 Base.metadata.drop_all(db.engine)
@@ -91,8 +113,8 @@ def run_view(name: str) -> list[list[str]]:
 
 
 def test_change_that_is_flagged_after_a_lock_is_stored(pair: Pair) -> None:
-    pair.same(run_view, "flag_after_lock", result=[["tea"]] * 6)
+    pair.same(run_view, "flag_after_lock", result=[["tea"]] * 9)
 
 
 def test_unchanged_value_is_refreshed_by_each_lock(pair: Pair) -> None:
-    assert pair.run(run_view, "read_after_each_lock", is_earlier=False) == [["tea"]] * 6
+    assert pair.run(run_view, "read_after_each_lock", is_earlier=False) == [["tea"]] * 9
