@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -34,17 +35,20 @@ class ColumnContents:
 
 
 def _hash_changeable_values(state: Any, names: Collection[str]) -> dict[str, int]:
+    columns = state.mapper.column_attrs
     return {
         name: _hash_content(value)
         for name, value in state.dict.items()
-        if _is_changeable(value) and name in names and name in state.mapper.column_attrs
+        if name in names and name in columns and _is_changeable(value)
     }
 
 
 def _is_changeable(value: Any) -> bool:
-    """Return whether a value can change in place. An immutable class defines its own hash."""
-    method: object = type(value).__hash__
-    return value is not None and method in (None, object.__hash__)
+    """Return whether a value can change in place. An immutable value has a hash that depends on its content."""
+    try:
+        return value is not None and hash(value) == object.__hash__(value)
+    except (TypeError, ValueError):
+        return True
 
 
 def _hash_content(value: Any) -> int:
@@ -55,5 +59,7 @@ def _hash_content(value: Any) -> int:
 
 
 def _describe(value: Any) -> object:
-    """Return a value's repr and its attributes, which the repr may omit."""
+    """Return an array's bytes, or another value's repr and attributes. A repr alone may omit a part of the value."""
+    with suppress(TypeError, ValueError):
+        return memoryview(value).hex()
     return repr(value), object.__getstate__(value) if _is_changeable(value) else None
