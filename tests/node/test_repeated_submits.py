@@ -226,7 +226,8 @@ async def test_duplicate_returns_its_known_outcome_when_all_nodes_stop() -> None
         assert duplicate.result() == await first
 
 
-async def test_duplicate_compares_its_payloads_at_another_node(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("failure", ["stops", "freezes"])
+async def test_duplicate_compares_its_payloads_at_another_node(failure: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_shop() as (client, nodes, seats, _):
         seats.script["prepare"] = SILENCE
         first = asyncio.ensure_future(client.submit(BOOKING, timeout=30, **KEY))
@@ -237,8 +238,12 @@ async def test_duplicate_compares_its_payloads_at_another_node(monkeypatch: pyte
         monkeypatch.setattr(nodes[0].node.handlers, "_start_transaction", lambda *_, **__: unanswered.set())
         seats.speak(YES)
         await unanswered.wait()
-        await nodes[0].node.stop()
-        nodes[1].consensus.log.lead(nodes[1].consensus)
+        if failure == "stops":
+            await nodes[0].node.stop()
+            nodes[1].consensus.log.lead(nodes[1].consensus)
+        else:
+            await first
+            client._requests.nodes.in_use.ready._transport.pause_reading()
         assert await duplicate == await first
         assert len(list_prepares(seats)) == 1
 

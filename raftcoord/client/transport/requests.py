@@ -259,8 +259,9 @@ class RequestExecutor:
                 # Without a recorded outcome, the node is still running the txid, and cannot compare the payloads yet.
                 if error.recorded is not None:
                     raise
-            except RequestInDoubt:
-                pass  # the node has stopped, and another one can compare them
+            except RequestInDoubt as lost:
+                # Another node can compare them. A frozen node's connection stays open, so it would be used again.
+                self._nodes.set_active_link(self._nodes.failover_order(lost.link)[0])
             except (Unavailable, Overloaded):
                 break
             await self._nodes.runtime.sleep(_POLL_S)
