@@ -27,6 +27,7 @@ from typing import Any, Final
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
 from tests.releases.sources import LATEST, ROOT, unpack
+from tests.support.paths import program_environment
 
 _RUNNER: Final = """
 import asyncio, inspect, json, pathlib, pkgutil, sys, traceback
@@ -75,7 +76,8 @@ class Pair:
     def _run(self, release: str, program: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         source = unpack(release, Path(mkdtemp(dir=self._directory)), "cli") if release else ROOT
         directory = Path(mkdtemp(dir=self._directory))
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (source, source / "cli", ROOT)))}
+        environment = program_environment()  # its PYTHONPATH may have the optional drivers
+        environment["PYTHONPATH"] = os.pathsep.join([str(source), str(source / "cli"), environment["PYTHONPATH"]])
         with ExitStack() as stack:
 
             def create_bank(server: DatabaseServer) -> str:
