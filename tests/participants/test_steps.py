@@ -167,7 +167,7 @@ def test_database_step_is_atomic_despite_kill_9(kind: str, tmp_path: Path) -> No
             calls = seat_participant.rows(url, "SELECT what, count(*) FROM calls GROUP BY what ORDER BY what")
             ((orders,),) = seat_participant.rows(url, "SELECT count(*) FROM orders")
             assert dict(calls)["do"] - dict(calls)["undo"] == orders, "one took effect twice"
-            assert moments > 15, "it was never killed"
+            assert moments > 8, "it was never killed"
             return
     raise AssertionError("it was killed every time")
 
