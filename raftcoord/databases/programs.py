@@ -142,12 +142,15 @@ class SqlError(RaftcoordError):
     """The database rejected a statement.
 
     ``code`` is PostgreSQL's SQLSTATE, MariaDB's error number as a string, or SQLite's error name.
+    ``advice`` is raftcoord's suggested fix, if it has one. It ends the message, so that its SQL can be pasted.
     """
 
-    def __init__(self, code: str, text: str) -> None:
-        super().__init__(f"{text} ({code})" if code else text)
+    def __init__(self, code: str, text: str, *, advice: str = "") -> None:
+        message = f"{text} ({code})" if code else text
+        super().__init__(f"{message}. {advice}" if advice else message)
         self.code = code
         self.text = text
+        self.advice = advice
 
 
 class NotReplicated(SqlError):

@@ -20,6 +20,7 @@ from raftcoord.outbox.messages import ensure_tables
 from raftcoord.steps import setup, tables
 from raftcoord.steps.home import Home
 from raftcoord.steps.store import StoredKey
+from raftcoord.steps.worker import StepWorker
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, PostgreSqlBank, new_database
 from tests.databases.connections import sync_drivers
@@ -137,6 +138,17 @@ def test_error_and_doctor_show_the_missing_grant(shop: Shop, provider: Provider)
         shop.orders.sql(sql)
     client.run(lambda tx: tx.after_commit(confirm, tx.step(charge, "visa", 5)), key="k")
     assert "rights" not in doctor(resource)
+
+
+@POSTGRESQL
+def test_grant_in_the_workers_log_can_be_pasted(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    new_home(shop).open()
+    home = new_home(shop, new_user(shop, "INSERT"))
+    with closing(StepWorker(home)) as worker:
+        worker.start()
+        warnings = until(lambda: [each for each in caplog.messages if "GRANT" in each])
+    shop.orders.sql(warnings[0].partition("run: ")[2])
+    assert StepWorker(home).run_pending() == []
 
 
 @POSTGRESQL
