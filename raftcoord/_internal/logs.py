@@ -51,15 +51,28 @@ def log_to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: 
 
     In JSON format, the fields in ``about`` are added to every line. Raises ConfigError for an unknown format or level.
     """
-    wanted, level = os.environ.get(FORMAT_VARIABLE, "text"), os.environ.get(LEVEL_VARIABLE, "info")
-    if wanted not in ("text", "json"):
-        raise ConfigError(f"{FORMAT_VARIABLE} is {wanted!r}; set it to text or json")
-    if level not in _LEVELS:
-        raise ConfigError(f"{LEVEL_VARIABLE} is {level!r}; set it to {', '.join(_LEVELS)}")
+    formatter = create_formatter(form, about)
+    level = read_level()
     own = _find_log_file(bytes_max)
     handler = logging.StreamHandler(sys.stderr) if own is None else _RotatingHandler(own)
-    handler.setFormatter(JsonFormatter(about) if wanted == "json" else OneLineFormatter(form))
-    logging.basicConfig(level=_LEVELS[level], handlers=[handler])
+    handler.setFormatter(formatter)
+    logging.basicConfig(level=level, handlers=[handler])
+
+
+def create_formatter(form: str, about: dict[str, str]) -> logging.Formatter:
+    """Return the formatter that FORMAT_VARIABLE selects. Raises ConfigError for an unknown format."""
+    wanted = os.environ.get(FORMAT_VARIABLE, "text")
+    if wanted not in ("text", "json"):
+        raise ConfigError(f"{FORMAT_VARIABLE} is {wanted!r}; set it to text or json")
+    return JsonFormatter(about) if wanted == "json" else OneLineFormatter(form)
+
+
+def read_level() -> int:
+    """Return the level that LEVEL_VARIABLE selects. Raises ConfigError for an unknown level."""
+    level = os.environ.get(LEVEL_VARIABLE, "info")
+    if level not in _LEVELS:
+        raise ConfigError(f"{LEVEL_VARIABLE} is {level!r}; set it to {', '.join(_LEVELS)}")
+    return _LEVELS[level]
 
 
 def on_hangup(end: Callable[[], object]) -> None:

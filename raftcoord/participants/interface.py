@@ -3,8 +3,8 @@
 A participant is a service that votes on its branch of a transaction and then applies the decision. Derive from
 ``Participant``, follow the obligations below, and test your class with ``raftcoord.participants.conformance``.
 
-``serve`` calls all methods from one thread, one call at a time. They can be
-``async def``, except ``state_trouble``; each call then has its own event loop. The methods are called as follows:
+``serve`` calls all methods from one thread, one call at a time. All except ``state_trouble`` can be ``async def``;
+each call then has its own event loop. The methods are called as follows:
 
     identity()         once at each start, before anything else
     join(cluster)      once at each start, before the calls below

@@ -146,21 +146,21 @@ def run(
 def _apply_log_variables(name: str) -> None:
     """Configure logging if a log variable is set and the program has no handler for the participant's log."""
     is_set = os.environ.get(logs.FORMAT_VARIABLE) or os.environ.get(logs.LEVEL_VARIABLE)
-    root = logging.getLogger()
-    if not is_set or root.handlers or _log.hasHandlers():
+    if not is_set or logging.getLogger().handlers or _log.hasHandlers():
         return
-    program_level = root.level
     try:
-        logs.log_to_stderr(_LOG_FORMAT, participant=name)
+        formatter = logs.create_formatter(_LOG_FORMAT, {"participant": name})
+        level = logs.read_level()
     except ConfigError as error:  # earlier releases start with any value
         _log.warning("participant %s ignores the log variables: %s", name, error)
         return
     # The root logger belongs to the program. A handler there would disable a later logging.basicConfig(), and the
     # level INFO would make libraries such as httpx log URLs that contain secrets.
-    logging.lastResort = root.handlers.pop()
+    handler = logging.StreamHandler()
+    handler.setFormatter(formatter)
+    logging.lastResort = handler
     package_log = logging.getLogger("raftcoord")
-    package_log.setLevel(package_log.level or root.level)
-    root.setLevel(program_level)
+    package_log.setLevel(package_log.level or level)
 
 
 def serve_in_thread(
