@@ -38,6 +38,10 @@ class Vector(bytearray):
 @pytest.mark.parametrize(
     ("make", "change"),
     [
+        pytest.param(lambda: {"a": [1]}, lambda value: value.update(a=[True]), id="equal value of another type"),
+        pytest.param(lambda: [2**70], lambda value: value.append(1), id="large integer"),
+        pytest.param(lambda: ["\ud800"], lambda value: value.append(1), id="lone surrogate"),
+        pytest.param(list, lambda value: value.extend([value, value]), id="cycle"),
         pytest.param(set, lambda value: value.add(1), id="set"),
         pytest.param(lambda: {(1, 2): []}, lambda value: value[1, 2].append(1), id="key that JSON lacks"),
         pytest.param(lambda: ("tea", []), lambda value: value[1].append(1), id="tuple"),

@@ -11,8 +11,13 @@ from __future__ import annotations
 import json
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 from weakref import WeakKeyDictionary
+
+import msgpack
+
+_IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
+"""The most common types. They are skipped first, because every object that a view loads is recorded."""
 
 
 class ColumnContents:
@@ -39,7 +44,7 @@ def _hash_changeable_values(state: Any, names: Collection[str]) -> dict[str, int
     return {
         name: _hash_content(value)
         for name, value in state.dict.items()
-        if name in names and name in columns and _is_changeable(value)
+        if type(value) not in _IMMUTABLE_TYPES and name in names and name in columns and _is_changeable(value)
     }
 
 
@@ -52,6 +57,8 @@ def _is_changeable(value: Any) -> bool:
 
 
 def _hash_content(value: Any) -> int:
+    with suppress(TypeError, ValueError, OverflowError, RecursionError):
+        return hash(msgpack.packb(value))  # for plain data, this is several times as fast as json
     try:
         return hash(json.dumps(value, default=_describe))
     except (TypeError, ValueError, RecursionError):  # a cycle, or a key that JSON does not allow
