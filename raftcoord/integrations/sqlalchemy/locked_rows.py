@@ -2,8 +2,8 @@
 
 Here, a hook is a Flask request hook or a FastAPI dependency.
 
-SQLAlchemy's ``populate_existing`` does that, but it also discards relationships and unflushed changes, so they are read
-again or put back. A filtered collection cannot be read again, because only its own query has the filter.
+The refresh uses SQLAlchemy's ``populate_existing``. That option also discards relationships and unflushed changes, so
+they are read again or put back. A filtered collection cannot be read again, because only its own query has the filter.
 
 related_objects.py makes the objects in those relationships current too.
 
