@@ -74,14 +74,21 @@ class ExpiredValues:
 
         The listeners have not run yet, and may need those attributes, such as a list of events to publish.
         """
-        member = self._members.get(state.key)
-        if member is not None and member.is_released:
-            missing = [each.key for each in member.referents if each.key not in session.identity_map]
-            member.copy_unmapped(state.obj(), session, overwrite=True)
-            for key in missing:  # the copy has created these objects without a query, so no reconstructor has run
-                if (referent := session.identity_map.get(key)) is not None:
-                    self.restore_unmapped(session, orm.attributes.instance_state(referent))
-            self._track(state)
+        if state.key in self._members:
+            self._restore_rows(session, [state.key])
+
+    def _restore_rows(self, session: orm.Session, keys: list[Any]) -> None:
+        """Restore the unmapped attributes of the objects with these identities, and of those that they lead to."""
+        pending = list(keys)
+        while pending:
+            key = pending.pop()
+            member = self._members.get(key)
+            instance = session.identity_map.get(key)
+            if instance is not None and member is not None and member.is_released:
+                # The copy creates these objects without a query, so no reconstructor runs.
+                pending += member.list_absent_referents(session)
+                member.copy_unmapped(instance, session, overwrite=True)
+                self._track(orm.attributes.instance_state(instance))
 
     def track_revived(self, states: Iterable[Any]) -> None:
         """Continue to track the objects that a lock has released and revived."""
@@ -90,17 +97,31 @@ class ExpiredValues:
                 self._track(state)
 
     def _track(self, state: Any) -> None:
-        instance = state.obj()  # this reference keeps it in memory until it is tracked
-        if instance is not None and state.persistent:
-            member = self._members[state.key] = WeakObject(state)
-            member.save_again_on_release()  # the view may still remove events, which must not come back
-            for each in member.referents:
-                if each.key not in self._members:
-                    self._track(each.state)
+        """Track an object, and the untracked objects that its unmapped attributes lead to."""
+        pending = [state]
+        while pending:
+            state = pending.pop()
+            instance = state.obj()  # this reference keeps it in memory until it is tracked
+            if instance is not None and state.persistent:
+                member = self._members[state.key] = WeakObject(state)
+                # The view may still remove events, which must not come back.
+                member.save_again_on_release(self._track_new_referents)
+                pending += self._list_untracked_referents(member)
+
+    def _track_new_referents(self, member: WeakObject) -> None:
+        if self._members.get(member.key) is member:
+            for state in self._list_untracked_referents(member):
+                self._track(state)
+
+    def _list_untracked_referents(self, member: WeakObject) -> list[Any]:
+        return [each.state for each in member.referents if each.key not in self._members]
 
     def _get_member(self, session: orm.Session, member: WeakObject) -> Any:
         newest = self._members.get(member.key, member) if member.is_released else member
-        return newest.get_or_create(session, overwrite=False)
+        absent = newest.list_absent_referents(session)
+        instance = newest.get_or_create(session, overwrite=False)
+        self._restore_rows(session, absent)
+        return instance
 
     def _save_states(self, states: list[Any]) -> None:
         for state in states:

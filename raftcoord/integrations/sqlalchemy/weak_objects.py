@@ -58,10 +58,22 @@ class WeakObject:
         self._copy_load_options(orm.attributes.instance_state(instance))
         return instance
 
-    def save_again_on_release(self) -> None:
-        """Make a replacement receive the object's last unmapped attributes instead of its current ones."""
+    def save_again_on_release(self, on_saved: Callable[[WeakObject], None]) -> None:
+        """Make a replacement receive the object's last unmapped attributes instead of its current ones.
+
+        ``on_saved`` is called while the objects in those attributes are still in memory.
+        """
         values = self.state.dict
-        self._release_callback = weakref.ref(self.state.obj(), lambda _: self._save_unmapped(values))
+
+        def save(_: object) -> None:
+            self._save_unmapped(values)
+            on_saved(self)
+
+        self._release_callback = weakref.ref(self.state.obj(), save)
+
+    def list_absent_referents(self, session: orm.Session) -> list[Any]:
+        """Return the identities of the referents that ``copy_unmapped`` would have to create."""
+        return [each.key for each in self.referents if each.key not in session.identity_map]
 
     def _save_unmapped(self, values: dict[str, Any]) -> None:
         unmapped = _read_unmapped_attributes(self.state, values)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -69,10 +71,36 @@ def publish_after_each_lock(session: Any, published: list[int]) -> None:
         session.expire(g.user)
 
 
-def pay_from_remembered_wallet(session: Any, published: list[int]) -> None:
-    session.add(User(id=2, wallet=Wallet()))
+def add_wallets(session: Any, last_id: int) -> None:
+    session.add_all(User(id=number, wallet=Wallet()) for number in range(2, last_id + 1))
     session.flush()
     session.expire_all()
+
+
+def remember_wallet_after_commit(session: Any, published: list[int]) -> None:
+    add_wallets(session, 2)
+    wallet = g.user.wallet
+    wallet.pay(1)
+    session.commit()
+    wallet.sponsor = session.get_one(Wallet, 2)
+
+
+def pay_from_end_of_chain(session: Any, published: list[int], length: int = 3) -> None:
+    add_wallets(session, length)
+    wallets = session.scalars(sa.select(Wallet).order_by(Wallet.id)).all()
+    for wallet, sponsor in pairwise(wallets):
+        wallet.sponsor = sponsor
+    assert g.user.wallet is wallets[0]
+    wallets[-1].pay(1)
+    session.commit()
+
+
+def pay_from_end_of_long_chain(session: Any, published: list[int]) -> None:
+    pay_from_end_of_chain(session, published, length=sys.getrecursionlimit() + 100)
+
+
+def pay_from_remembered_wallet(session: Any, published: list[int]) -> None:
+    add_wallets(session, 2)
     g.user.wallet.sponsor = session.get_one(Wallet, 2)
     session.commit()
     g.user.wallet.pay(1)
@@ -127,3 +155,11 @@ def test_events_that_the_view_has_removed_are_not_published_again(pair: Pair, vi
 @pytest.mark.slow("it runs two programs")
 def test_object_in_an_unmapped_attribute_keeps_its_own_attributes(pair: Pair) -> None:
     pair.same(run_view, "pay_from_remembered_wallet", result=[1, 1])
+
+
+@pytest.mark.slow("it runs two programs")
+@pytest.mark.parametrize(
+    "view", ["remember_wallet_after_commit", "pay_from_end_of_chain", "pay_from_end_of_long_chain"]
+)
+def test_listener_can_read_every_object_behind_unmapped_attributes(pair: Pair, view: str) -> None:
+    pair.same(run_view, view, result=[1])
