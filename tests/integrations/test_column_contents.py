@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import date
+from ipaddress import ip_network
 from typing import Any
 
 import pytest
@@ -25,7 +28,24 @@ class Cart(Base):
 
 @dataclass(frozen=True)
 class Order:
-    items: list[int]
+    items: Any
+
+
+class Counter:
+    """A value whose hash and repr do not depend on its content."""
+
+    count = 0
+
+
+@dataclass(unsafe_hash=True)
+class HashedCounter:
+    count: int = field(default=0, repr=False)
+
+
+def make_cyclic_counter() -> Any:
+    counter: Any = Counter()
+    counter.parent = counter
+    return counter
 
 
 class Vector(bytearray):
@@ -57,3 +77,38 @@ def test_changed_value_is_not_listed(make: Callable[[], Any], change: Callable[[
     assert contents.list_unchanged(state) == ["id", "content"]
     change(cart.content)
     assert contents.list_unchanged(state) == ["id"]
+
+
+@pytest.mark.parametrize("make", [Counter, HashedCounter, make_cyclic_counter])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        pytest.param(lambda value: value, id="alone"),
+        pytest.param(lambda value: [2**70, "\ud800", value], id="list"),
+        pytest.param(lambda value: (value,), id="tuple"),
+        pytest.param(lambda value: {value}, id="set"),
+        pytest.param(lambda value: deque([value]), id="deque"),
+        pytest.param(lambda value: {date.min: value}, id="dictionary"),
+        pytest.param(Order, id="frozen dataclass"),
+    ],
+)
+def test_changed_object_is_found_in_any_container(make: Callable[[], Any], wrap: Callable[[Any], Any]) -> None:
+    counter = make()
+    cart = Cart(content=wrap(counter))
+    state = sa.inspect(cart)
+    contents = ColumnContents()
+    contents.record(state, state.dict)
+    assert contents.list_unchanged(state) == ["content"]
+    counter.count = 1
+    assert contents.list_unchanged(state) == []
+
+
+def test_immutable_value_is_listed_after_it_is_used_or_replaced() -> None:
+    cart = Cart(content=ip_network("10.0.0.0/8"))
+    state = sa.inspect(cart)
+    contents = ColumnContents()
+    contents.record(state, state.dict)
+    assert cart.content.broadcast_address  # the value caches it
+    assert contents.list_unchanged(state) == ["content"]
+    cart.content = ip_network("10.1.0.0/16")
+    assert contents.list_unchanged(state) == ["content"]

@@ -8,65 +8,112 @@ A ``state`` is an object's ``InstanceState``.
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import partial
 from typing import Any, Final
+from uuid import UUID
 from weakref import WeakKeyDictionary
 
 import msgpack
 
-_IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
+_IMMUTABLE_TYPES: Final = frozenset(
+    {type(None), bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta}
+)
 """The most common types. They are skipped first, because every object that a view loads is recorded."""
+
+_COPY_PROTOCOL: Final = 4
+"""The argument with which the module ``copy`` calls ``__reduce_ex__``."""
+
+
+@dataclass(slots=True)
+class _Reading:
+    """A column's value when it was read from the database."""
+
+    content_hash: int | None
+    """None after the view has written the column, because the row then has other content."""
+    value: object
+    """The value itself if it seems immutable. Other values are not kept, because they may refer to their owner."""
 
 
 class ColumnContents:
     """Hashes of the changeable column values, as they were read from the database."""
 
     def __init__(self) -> None:
-        self._hashes = WeakKeyDictionary[Any, dict[str, int]]()
+        self._readings = WeakKeyDictionary[Any, dict[str, _Reading]]()
 
     def record(self, state: Any, names: Collection[str]) -> None:
         """Record that the attributes ``names`` have just been read."""
-        if hashes := _hash_changeable_values(state, names):
-            self._hashes.setdefault(state, {}).update(hashes)
+        columns = state.mapper.column_attrs
+        for name, value in state.dict.items():
+            if (
+                type(value) not in _IMMUTABLE_TYPES
+                and name in columns
+                and name in names
+                and not isinstance(value, Enum)
+            ):
+                reading = _Reading(_hash_content(value), value if _seems_immutable(value) else None)
+                self._readings.setdefault(state, {})[name] = reading
+
+    def record_flush(self, state: Any) -> None:
+        """Record that an object's changes are written. Call this before SQLAlchemy resets their history."""
+        for name, reading in self._readings.get(state, {}).items():
+            if name in state.committed_state:
+                reading.content_hash = None
 
     def list_unchanged(self, state: Any) -> list[str]:
         """Return the names of the loaded columns that a refresh can overwrite without losing a change."""
-        recorded = self._hashes.get(state, {})
-        names = [name for name in state.dict if name in state.mapper.column_attrs]
-        current = _hash_changeable_values(state, names)
-        return [name for name in names if name not in current or current[name] == recorded.get(name)]
+        readings = self._readings.get(state, {})
+        return [
+            name
+            for name, value in state.dict.items()
+            if name in state.mapper.column_attrs and _is_unchanged(value, readings.get(name))
+        ]
 
 
-def _hash_changeable_values(state: Any, names: Collection[str]) -> dict[str, int]:
-    columns = state.mapper.column_attrs
-    return {
-        name: _hash_content(value)
-        for name, value in state.dict.items()
-        if type(value) not in _IMMUTABLE_TYPES and name in names and name in columns and _is_changeable(value)
-    }
+def have_same_content(first: Any, second: Any) -> bool:
+    """Return whether two values are copies of each other. Their ``==`` may be undefined, or compare only an id."""
+    return type(first) is type(second) and _hash_content(first) == _hash_content(second)
 
 
-def _is_changeable(value: Any) -> bool:
-    """Return whether a value can change in place. An immutable value has a hash that depends on its content."""
-    try:
-        return value is not None and hash(value) == object.__hash__(value)
-    except (TypeError, ValueError):
+def _is_unchanged(value: Any, reading: _Reading | None) -> bool:
+    if type(value) in _IMMUTABLE_TYPES:
         return True
+    if _seems_immutable(value) and (reading is None or reading.value is not value):
+        return True  # it comes from an assignment or a separate query, so there is nothing to compare it with
+    return reading is not None and reading.content_hash == _hash_content(value)
+
+
+def _seems_immutable(value: Any) -> bool:
+    """Return whether a value's hash depends on its content. A tuple has such a hash even if its members can change."""
+    try:
+        return hash(value) != object.__hash__(value)
+    except (TypeError, ValueError):
+        return False
 
 
 def _hash_content(value: Any) -> int:
-    with suppress(TypeError, ValueError, OverflowError, RecursionError):
-        return hash(msgpack.packb(value))  # for plain data, this is several times as fast as json
     try:
-        return hash(json.dumps(value, default=_describe))
-    except (TypeError, ValueError, RecursionError):  # a cycle, or a key that JSON does not allow
+        return hash(msgpack.packb(value, default=partial(_describe, {}), unicode_errors="surrogatepass"))
+    except (TypeError, ValueError, RuntimeError):  # for example a list that contains itself
         return hash(repr(value))
 
 
-def _describe(value: Any) -> object:
-    """Return an array's bytes, or another value's repr and attributes. A repr alone may omit a part of the value."""
-    with suppress(TypeError, ValueError):
-        return memoryview(value).hex()
-    return repr(value), object.__getstate__(value) if _is_changeable(value) else None
+def _describe(seen: dict[int, tuple[int, Any]], value: Any) -> object:
+    """Return the parts from which ``copy`` would rebuild a value. Its repr may omit some of them.
+
+    ``seen`` has the position of each object that is already described, and the object, so that its id is not reused.
+    """
+    if type(value) in _IMMUTABLE_TYPES or isinstance(value, type):
+        return repr(value)
+    if id(value) in seen:
+        position, _ = seen[id(value)]
+        return position
+    seen[id(value)] = len(seen), value
+    try:
+        return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(_COPY_PROTOCOL)]
+    except Exception:  # it cannot be copied, like a function or a file
+        return repr(value)

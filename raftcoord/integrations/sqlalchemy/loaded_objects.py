@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from sqlalchemy import orm
 from sqlalchemy.ext.mutable import MutableBase
 
+from raftcoord.integrations.sqlalchemy.column_contents import have_same_content
 from raftcoord.integrations.sqlalchemy.filters import find_filters
 
 _filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
@@ -88,12 +89,17 @@ class SavedObject:
                 self.values[name] = adapter.data
                 self._put_back([name])
 
-    def restore_containers(self) -> None:
-        """Give each column's old dictionary or list the new content, because the view may still change it."""
+    def restore_column_values(self) -> None:
+        """Put back each column's old value, because the view may still refer to it and change it.
+
+        A dictionary or list receives the new content. Any other value is put back only if its content is current.
+        """
         for each in self.state.mapper.column_attrs:
             old = self.values.get(each.key)
             new: Any = self.state.dict.get(each.key)
             if not isinstance(old, dict | list) or isinstance(old, OrderedDict) or type(new) is not type(old):
+                if old is not new and have_same_content(old, new):
+                    self._put_back([each.key])
                 continue
             # The methods of the built-in classes do not mark a Mutable as changed.
             if isinstance(old, list) and _has_changed(old, new):

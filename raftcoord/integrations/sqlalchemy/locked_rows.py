@@ -176,7 +176,7 @@ class LockedRows:
         with suppress(InvalidRequestError):  # without a foreign key constraint, the row can be deleted
             self._load(state, saved.list_unloaded())
         saved.restore([], set())
-        saved.restore_containers()
+        saved.restore_column_values()
         self.contents.record(state, saved.expired)
         for name, keys in saved.member_keys.items():
             if (state.key, name) in self._joined and name in state.dict:

@@ -70,6 +70,24 @@ def flag_after_lock(session: Any, column: str) -> Any:
     return session.scalar(sa.select(getattr(Cart, column)))["items"]
 
 
+def change_held_value_after_lock(session: Any, column: str) -> Any:
+    value = getattr(g.user.cart, column)
+    lock_user(session)
+    value["items"].append("tea")
+    orm.attributes.flag_modified(g.user.cart, column)
+    return session.scalar(sa.select(getattr(Cart, column)))["items"]
+
+
+def revert_flushed_change_before_lock(session: Any, column: str) -> Any:
+    getattr(g.user.cart, column)["items"].append("tea")
+    orm.attributes.flag_modified(g.user.cart, column)
+    session.flush()
+    getattr(g.user.cart, column)["items"].remove("tea")
+    lock_user(session)
+    orm.attributes.flag_modified(g.user.cart, column)
+    return session.scalar(sa.select(getattr(Cart, column)))["items"]
+
+
 def read_after_each_lock(session: Any, column: str) -> Any:
     assert g.user.cart is not None
     for item in "milk", "tea":
@@ -114,6 +132,14 @@ def run_view(name: str) -> list[list[str]]:
 
 def test_change_that_is_flagged_after_a_lock_is_stored(pair: Pair) -> None:
     pair.same(run_view, "flag_after_lock", result=[["tea"]] * 9)
+
+
+def test_value_that_was_read_before_a_lock_can_be_changed_after_it(pair: Pair) -> None:
+    pair.same(run_view, "change_held_value_after_lock", result=[["tea"]] * 9)
+
+
+def test_change_back_to_the_first_content_is_stored(pair: Pair) -> None:
+    pair.same(run_view, "revert_flushed_change_before_lock", result=[[]] * 9)
 
 
 def test_unchanged_value_is_refreshed_by_each_lock(pair: Pair) -> None:
