@@ -317,6 +317,8 @@ class NoOutcome:
 
     The result is false if the submission had no effect. If the transaction may have committed, testing the result
     raises ``error``, so that a program does not mistake it for an abort and repeat it.
+
+    A false result describes only this submission. Another submission with the same key or txid may have committed.
     """
 
     error: RaftcoordError
