@@ -96,8 +96,9 @@ class ExpiredValues:
             if state.key in self._members:
                 self._track(state)
 
-    def _track(self, state: Any) -> None:
-        """Track an object, and the untracked objects that its unmapped attributes lead to."""
+    def _track(self, state: Any) -> list[Any]:
+        """Track an object, and the untracked objects that its unmapped attributes lead to. Return their states."""
+        tracked = []
         pending = [state]
         while pending:
             state = pending.pop()
@@ -107,18 +108,20 @@ class ExpiredValues:
                 # The view may still remove events, which must not come back.
                 member.save_again_on_release(self._track_new_referents)
                 pending += self._list_untracked_referents(member)
+                tracked.append(state)
+        return tracked
 
     def _track_new_referents(self, member: WeakObject) -> None:
         if self._members.get(member.key) is member:
             for state in self._list_untracked_referents(member):
-                self._track(state)
+                self._save_states(self._track(state))
 
     def _list_untracked_referents(self, member: WeakObject) -> list[Any]:
         return [each.state for each in member.referents if each.key not in self._members]
 
     def _get_member(self, session: orm.Session, member: WeakObject) -> Any:
         newest = self._members.get(member.key, member) if member.is_released else member
-        absent = newest.list_absent_referents(session)
+        absent = newest.list_absent_referents(session) if newest.is_released else []
         instance = newest.get_or_create(session, overwrite=False)
         self._restore_rows(session, absent)
         return instance
@@ -138,22 +141,26 @@ class ExpiredValues:
 
     def lend(self, session: orm.Session) -> None:
         """Put back the values that have not been loaded again."""
-        pending = [(state, state.obj()) for state in self.saved if state.obj() is not None]
+        states = [each() for each in self.saved.keyrefs()]  # a copy, because a garbage collection can save more objects
+        pending = [(state, state.obj()) for state in states if state is not None and state.obj() is not None]
+        tracked = dict(self._members)
         seen = {state for state, _ in pending}
         relationships = []
         for original, instance in pending:  # the loop appends the replacements of released objects
             state = orm.attributes.instance_state(instance)
-            saved = self.saved.get(original, {})
+            saved = self.saved.get(original) or self._get_row(original)
             missing = {name: value for name, value in saved.items() if name not in state.dict}
             self._lent.append((state, set(missing)))
+            reachable = list(tracked[state.key].referents) if state.key in tracked else []
             for each in loaded_objects.list_loaded_relationships(state, saved):
                 members = [self._get_member(session, member) for member in saved[each.key]]
-                for weak in (one for member in saved[each.key] for one in (member, *member.referents)):
-                    if weak.state not in seen:
-                        seen.add(weak.state)
-                        pending.append((weak.state, self._get_member(session, weak)))
+                reachable += [one for member in saved[each.key] for one in (member, *member.referents)]
                 if missing.pop(each.key, None) is not None:
                     relationships.append((state, each.key, members))
+            for weak in reachable:
+                if weak.state not in seen:
+                    seen.add(weak.state)
+                    pending.append((weak.state, self._get_member(session, weak)))
             state.dict.update(missing)
         for state, name, related in relationships:  # last, because a dictionary's keys come from its members' columns
             loaded_objects.set_related(state, name, related)

@@ -78,11 +78,12 @@ def add_wallets(session: Any, last_id: int) -> None:
 
 
 def remember_wallet_after_commit(session: Any, published: list[int]) -> None:
-    add_wallets(session, 2)
+    add_wallets(session, 3)
     wallet = g.user.wallet
     wallet.pay(1)
     session.commit()
     wallet.sponsor = session.get_one(Wallet, 2)
+    wallet.sponsor.sponsor = session.get_one(Wallet, 3)
 
 
 def pay_from_end_of_chain(session: Any, published: list[int], length: int = 3) -> None:
@@ -124,6 +125,7 @@ def run_view(name: str) -> list[int]:
     def publish(session: Any) -> None:
         for each in session:
             if isinstance(each, Wallet):
+                assert each.cents <= 100  # a listener cannot load a missing column
                 published.extend(each.events)
                 each.clear_events()
 
