@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import date
-from ipaddress import ip_network
+from functools import cached_property
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from raftcoord.integrations.sqlalchemy.column_contents import ColumnContents
+from raftcoord.integrations.sqlalchemy.column_contents import ColumnContents, have_same_content
 
 
 class Base(orm.DeclarativeBase):
@@ -40,6 +41,24 @@ class Counter:
 @dataclass(unsafe_hash=True)
 class HashedCounter:
     count: int = field(default=0, repr=False)
+
+
+class Money:
+    """An immutable value that fills two kinds of cache when it is used."""
+
+    def __init__(self, cents: int) -> None:
+        self._cents = cents
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Money) and self._cents == other._cents
+
+    def __hash__(self) -> int:
+        return hash(self._cents)
+
+    @cached_property
+    def text(self) -> str:
+        self._euros = self._cents / 100
+        return f"{self._euros} EUR"
 
 
 def make_cyclic_counter() -> Any:
@@ -104,11 +123,39 @@ def test_changed_object_is_found_in_any_container(make: Callable[[], Any], wrap:
 
 
 def test_immutable_value_is_listed_after_it_is_used_or_replaced() -> None:
-    cart = Cart(content=ip_network("10.0.0.0/8"))
+    cart = Cart(content=Money(100))
     state = sa.inspect(cart)
     contents = ColumnContents()
     contents.record(state, state.dict)
-    assert cart.content.broadcast_address  # the value caches it
+    assert cart.content.text == "1.0 EUR"
     assert contents.list_unchanged(state) == ["content"]
-    cart.content = ip_network("10.1.0.0/16")
+    cart.content = Money(200)
     assert contents.list_unchanged(state) == ["content"]
+
+
+def test_assignment_of_the_same_value_is_not_a_change() -> None:
+    cart = Cart()
+    money = Money(100)
+    orm.attributes.set_committed_value(cart, "content", money)
+    state = sa.inspect(cart)
+    contents = ColumnContents()
+    contents.record(state, state.dict)
+    cart.content = money
+    contents.record_flush(state)
+    assert contents.list_unchanged(state) == ["content"]
+
+
+def test_target_of_a_weak_proxy_is_not_part_of_the_value() -> None:
+    shared = Counter()
+    cart = Cart(content=[weakref.proxy(shared)])
+    state = sa.inspect(cart)
+    contents = ColumnContents()
+    contents.record(state, state.dict)
+    shared.count = 1
+    assert contents.list_unchanged(state) == ["content"]
+
+
+def test_values_with_the_same_hash_can_differ_in_content() -> None:
+    assert hash(Money(-1)) == hash(Money(-2))
+    assert not have_same_content(Money(-1), Money(-2))
+    assert have_same_content(Money(-1), Money(-1))

@@ -13,12 +13,15 @@ from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
+from types import FunctionType
 from typing import Any, Final
 from uuid import UUID
-from weakref import WeakKeyDictionary
+from weakref import ProxyTypes, WeakKeyDictionary
 
 import msgpack
+
+from raftcoord.integrations.sqlalchemy.weak_objects import is_cached_property
 
 _IMMUTABLE_TYPES: Final = frozenset(
     {type(None), bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta}
@@ -61,7 +64,7 @@ class ColumnContents:
     def record_flush(self, state: Any) -> None:
         """Record that an object's changes are written. Call this before SQLAlchemy resets their history."""
         for name, reading in self._readings.get(state, {}).items():
-            if name in state.committed_state:
+            if name in state.committed_state and state.attrs[name].history.has_changes():
                 reading.content_hash = None
 
     def list_unchanged(self, state: Any) -> list[str]:
@@ -76,7 +79,9 @@ class ColumnContents:
 
 def have_same_content(first: Any, second: Any) -> bool:
     """Return whether two values are copies of each other. Their ``==`` may be undefined, or compare only an id."""
-    return type(first) is type(second) and _hash_content(first) == _hash_content(second)
+    if type(first) is not type(second):
+        return False
+    return _hash_content(first, omits_caches=False) == _hash_content(second, omits_caches=False)
 
 
 def _is_unchanged(value: Any, reading: _Reading | None) -> bool:
@@ -95,25 +100,42 @@ def _seems_immutable(value: Any) -> bool:
         return False
 
 
-def _hash_content(value: Any) -> int:
+def _hash_content(value: Any, *, omits_caches: bool = True) -> int:
     try:
-        return hash(msgpack.packb(value, default=partial(_describe, {}), unicode_errors="surrogatepass"))
+        return hash(msgpack.packb(value, default=partial(_describe, {}, omits_caches), unicode_errors="surrogatepass"))
     except (TypeError, ValueError, RuntimeError):  # for example a list that contains itself
         return hash(repr(value))
 
 
-def _describe(seen: dict[int, tuple[int, Any]], value: Any) -> object:
+def _describe(seen: dict[int, tuple[int, Any]], omits_caches: bool, value: Any) -> object:
     """Return the parts from which ``copy`` would rebuild a value. Its repr may omit some of them.
 
     ``seen`` has the position of each object that is already described, and the object, so that its id is not reused.
     """
-    if type(value) in _IMMUTABLE_TYPES or isinstance(value, type):
+    if type(value) in _IMMUTABLE_TYPES:
         return repr(value)
+    if type(value) in ProxyTypes:  # a value does not own the target of a weak reference
+        return None
+    if isinstance(value, (type, FunctionType)):
+        return id(value)
     if id(value) in seen:
         position, _ = seen[id(value)]
         return position
     seen[id(value)] = len(seen), value
+    if omits_caches and _seems_immutable(value) and hasattr(value, "__dict__"):
+        return hash(value), _read_public_fields(value)
     try:
         return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(_COPY_PROTOCOL)]
-    except Exception:  # it cannot be copied, like a function or a file
+    except Exception:  # it cannot be copied, like a file
         return repr(value)
+
+
+def _read_public_fields(value: Any) -> dict[str, Any]:
+    """Return a value's attributes, except for those that may be caches. Merely reading the value can fill a cache."""
+    kind: type = type(value)
+    return {name: part for name, part in vars(value).items() if not _may_be_cache(kind, name)}
+
+
+@lru_cache(maxsize=1024)
+def _may_be_cache(kind: type, name: str) -> bool:
+    return name.startswith("_") or is_cached_property(kind, name)

@@ -123,10 +123,14 @@ def _read_unmapped_attributes(state: Any, values: dict[str, Any]) -> dict[str, A
     for name, value in values.items():
         if value is state or name in state.manager or name.startswith("_AssociationProxy_"):
             continue
-        is_cached = any(hasattr(vars(each).get(name), "__get__") for each in state.class_.__mro__)
-        if not is_cached:
+        if not is_cached_property(state.class_, name):
             found[name] = value
     return found
+
+
+def is_cached_property(kind: type, name: str) -> bool:
+    """Return whether an entry of an object's ``__dict__`` belongs to a descriptor, such as ``cached_property``."""
+    return any(hasattr(vars(each).get(name), "__get__") for each in kind.__mro__)
 
 
 def _convert(value: Any, convert: Callable[[Any], Any]) -> Any:
