@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import date
+from enum import Enum
 from functools import cached_property
 from typing import Any
 
@@ -130,6 +131,18 @@ def test_immutable_value_is_listed_after_it_is_used_or_replaced() -> None:
     assert cart.content.text == "1.0 EUR"
     assert contents.list_unchanged(state) == ["content"]
     cart.content = Money(200)
+    assert contents.list_unchanged(state) == ["content"]
+
+
+def test_enum_member_is_listed_whatever_its_hash() -> None:
+    class Status(Enum):
+        OPEN = 1
+        __hash__ = object.__hash__
+
+    cart = Cart(content=Status.OPEN)
+    state = sa.inspect(cart)
+    contents = ColumnContents()
+    contents.record(state, state.dict)
     assert contents.list_unchanged(state) == ["content"]
 
 

@@ -52,12 +52,7 @@ class ColumnContents:
         """Record that the attributes ``names`` have just been read."""
         columns = state.mapper.column_attrs
         for name, value in state.dict.items():
-            if (
-                type(value) not in _IMMUTABLE_TYPES
-                and name in columns
-                and name in names
-                and not isinstance(value, Enum)
-            ):
+            if not _is_constant(value) and name in columns and name in names:
                 reading = _Reading(_hash_content(value), value if _seems_immutable(value) else None)
                 self._readings.setdefault(state, {})[name] = reading
 
@@ -85,11 +80,15 @@ def have_same_content(first: Any, second: Any) -> bool:
 
 
 def _is_unchanged(value: Any, reading: _Reading | None) -> bool:
-    if type(value) in _IMMUTABLE_TYPES:
+    if _is_constant(value):
         return True
     if _seems_immutable(value) and (reading is None or reading.value is not value):
         return True  # it comes from an assignment or a separate query, so there is nothing to compare it with
     return reading is not None and reading.content_hash == _hash_content(value)
+
+
+def _is_constant(value: Any) -> bool:
+    return type(value) in _IMMUTABLE_TYPES or isinstance(value, Enum)
 
 
 def _seems_immutable(value: Any) -> bool:
