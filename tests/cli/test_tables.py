@@ -176,7 +176,7 @@ def credentials() -> PrintedTable:
         fault="",
         is_renewal_due=True,
     )
-    (table,) = certs._render_credentials([row]).renderables  # type: ignore[list-item]
+    (table,) = certs._render_credentials([row], [row]).renderables  # type: ignore[list-item]
     assert isinstance(table, PrintedTable)
     return table
 
@@ -236,6 +236,11 @@ def test_every_table_fits_every_width(make: Callable[[], PrintedTable]) -> None:
     (*_, last) = render_lines(table, 10_000)
     assert len(last.split()) >= 2, "in a pipe a row is one line"
     assert len(render_lines(table, 10_000)) == len(table.rows) + 3
+
+
+@pytest.mark.parametrize("make", TABLES, ids=lambda make: make.__name__)
+def test_every_table_fits_a_standard_terminal(make: Callable[[], PrintedTable]) -> None:
+    assert_table_fits(make(), 80, terminal=True)
 
 
 def test_wide_table_splits_cpu_time_by_role() -> None:
