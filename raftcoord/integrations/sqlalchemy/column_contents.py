@@ -52,7 +52,7 @@ class ColumnContents:
         """Record that the attributes ``names`` have just been read."""
         columns = state.mapper.column_attrs
         for name, value in state.dict.items():
-            if not _is_constant(value) and name in columns and name in names:
+            if not is_constant(value) and name in columns and name in names:
                 reading = _Reading(_hash_content(value), value if _seems_immutable(value) else None)
                 self._readings.setdefault(state, {})[name] = reading
 
@@ -80,14 +80,15 @@ def have_same_content(first: Any, second: Any) -> bool:
 
 
 def _is_unchanged(value: Any, reading: _Reading | None) -> bool:
-    if _is_constant(value):
+    if is_constant(value):
         return True
     if _seems_immutable(value) and (reading is None or reading.value is not value):
         return True  # it comes from an assignment or a separate query, so there is nothing to compare it with
     return reading is not None and reading.content_hash == _hash_content(value)
 
 
-def _is_constant(value: Any) -> bool:
+def is_constant(value: Any) -> bool:
+    """Return whether a value's type is known to allow no change in place."""
     return type(value) in _IMMUTABLE_TYPES or isinstance(value, Enum)
 
 

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from sqlalchemy import orm
 from sqlalchemy.ext.mutable import MutableBase
 
-from raftcoord.integrations.sqlalchemy.column_contents import have_same_content
+from raftcoord.integrations.sqlalchemy.column_contents import have_same_content, is_constant
 from raftcoord.integrations.sqlalchemy.filters import find_filters
 
 _filtered: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
@@ -90,13 +90,15 @@ class SavedObject:
                 self._put_back([name])
 
     def restore_column_values(self) -> None:
-        """Put back each column's old value, because the view may still refer to it and change it.
+        """Put back each column's old mutable value, because the view may still refer to it and change it.
 
         A dictionary or list receives the new content. Any other value is put back only if its content is current.
         """
         for each in self.state.mapper.column_attrs:
             old = self.values.get(each.key)
             new: Any = self.state.dict.get(each.key)
+            if is_constant(old):
+                continue
             if not isinstance(old, dict | list) or isinstance(old, OrderedDict) or type(new) is not type(old):
                 if old is not new and have_same_content(old, new):
                     self._put_back([each.key])
