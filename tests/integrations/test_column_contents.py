@@ -62,6 +62,12 @@ class Money:
         return f"{self._euros} EUR"
 
 
+def record_columns(state: Any) -> ColumnContents:
+    contents = ColumnContents()
+    contents.record(state, state.dict)
+    return contents
+
+
 def make_cyclic_counter() -> Any:
     counter: Any = Counter()
     counter.parent = counter
@@ -92,8 +98,7 @@ class Vector(bytearray):
 def test_changed_value_is_not_listed(make: Callable[[], Any], change: Callable[[Any], None]) -> None:
     cart = Cart(id=1, content=make())
     state = sa.inspect(cart)
-    contents = ColumnContents()
-    contents.record(state, state.dict)
+    contents = record_columns(state)
     assert contents.list_unchanged(state) == ["id", "content"]
     change(cart.content)
     assert contents.list_unchanged(state) == ["id"]
@@ -116,8 +121,7 @@ def test_changed_object_is_found_in_any_container(make: Callable[[], Any], wrap:
     counter = make()
     cart = Cart(content=wrap(counter))
     state = sa.inspect(cart)
-    contents = ColumnContents()
-    contents.record(state, state.dict)
+    contents = record_columns(state)
     assert contents.list_unchanged(state) == ["content"]
     counter.count = 1
     assert contents.list_unchanged(state) == []
@@ -126,8 +130,7 @@ def test_changed_object_is_found_in_any_container(make: Callable[[], Any], wrap:
 def test_immutable_value_is_listed_after_it_is_used_or_replaced() -> None:
     cart = Cart(content=Money(100))
     state = sa.inspect(cart)
-    contents = ColumnContents()
-    contents.record(state, state.dict)
+    contents = record_columns(state)
     assert cart.content.text == "1.0 EUR"
     assert contents.list_unchanged(state) == ["content"]
     cart.content = Money(200)
@@ -141,8 +144,7 @@ def test_enum_member_is_listed_whatever_its_hash() -> None:
 
     cart = Cart(content=Status.OPEN)
     state = sa.inspect(cart)
-    contents = ColumnContents()
-    contents.record(state, state.dict)
+    contents = record_columns(state)
     assert contents.list_unchanged(state) == ["content"]
 
 
@@ -151,8 +153,7 @@ def test_assignment_of_the_same_value_is_not_a_change() -> None:
     money = Money(100)
     orm.attributes.set_committed_value(cart, "content", money)
     state = sa.inspect(cart)
-    contents = ColumnContents()
-    contents.record(state, state.dict)
+    contents = record_columns(state)
     cart.content = money
     contents.record_flush(state)
     assert contents.list_unchanged(state) == ["content"]
@@ -162,8 +163,7 @@ def test_target_of_a_weak_proxy_is_not_part_of_the_value() -> None:
     shared = Counter()
     cart = Cart(content=[weakref.proxy(shared)])
     state = sa.inspect(cart)
-    contents = ColumnContents()
-    contents.record(state, state.dict)
+    contents = record_columns(state)
     shared.count = 1
     assert contents.list_unchanged(state) == ["content"]
 
