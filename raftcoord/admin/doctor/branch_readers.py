@@ -26,6 +26,18 @@ class Unreadable(RaftcoordError):
     """The branches could not be read."""
 
 
+def describe_unconnected_state(place: str, name: str, cluster: str) -> str:
+    """Return advice for a state that the ledger has accepted, but that has not stored the cluster's id yet.
+
+    A participant stores that id when it connects, which can be a second after its state was replaced.
+    """
+    return (
+        f"{place} has the state of participant {name!r}, but that state has not connected to cluster {cluster} yet. "
+        "Make sure that this is the participant's current database, and not a copy. Start the participant on it, and "
+        "wait until `raftcoord participant ls` shows it as connected. Then repeat this command"
+    )
+
+
 class BranchReader(Protocol):
     """Reads the branches of one resource or participant. Every method raises Unreadable on failure."""
 
@@ -157,6 +169,8 @@ class AccountsReader:
             others = self._read("SELECT 1 FROM meta WHERE name LIKE 'cluster:%' AND value = ?", cluster.encode())
             self._suffix = b"" if own.get("cluster") == cluster.encode() else bytes.fromhex(cluster)
             if self._suffix and not others:
+                if own.get("identity") == identity.encode():
+                    raise ConfigError(describe_unconnected_state(str(file), name, cluster))
                 raise ConfigError(f"{file} does not belong to a participant of cluster {cluster}")
             if identity and own.get("identity", identity.encode()) != identity.encode():
                 raise ConfigError(f"{file} belongs to a participant other than {name!r}")

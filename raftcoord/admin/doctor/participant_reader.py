@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcoord._internal.env import wall_ms
-from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, Unreadable
+from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, Unreadable, describe_unconnected_state
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers
 from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError
@@ -75,14 +75,22 @@ class ParticipantReader:
         """Return the name under which raftcoord_branches has the participant's branches of ``cluster``."""
         rows = self._read("SELECT participant, identity, cluster FROM raftcoord_participants")
         identities = {name: stored for name, stored, _ in rows}
+        is_accepted = identity in identities.values()
         identity = identity or identities.get(self.name, "")
         names: list[str] = [name for name, stored, joined in rows if stored == identity and joined == cluster]
+        if not names and is_accepted:
+            # The name for the repair SQL is still open, because it depends on which cluster the state joins first.
+            raise ConfigError(
+                f"{describe_unconnected_state(self._database.shown(), self.name, cluster)}. If it is a restored "
+                "RemoteStep, also compare the provider's calls since the backup with your aborted orders"
+            )
         if not names:
             raise ConfigError(
                 f"{self._database.shown()} does not have the state of participant {self.name!r} for cluster {cluster}; "
                 "pass the name that `raftcoord participant ls` shows, and the URL that this participant uses. If the "
                 "database was restored from a backup that predates this name, as after a rename, start the participant "
-                f"on it, run `raftcoord participant replace {self.name}`, and repeat the audit with both names"
+                f"on it, run `raftcoord participant replace {self.name}`, wait until it has connected, and repeat "
+                "the audit with both names"
             )
         # The first cluster may also have a row NAME@CLUSTER, but its branches are under the plain name.
         found = min(names, key=lambda name: "@" in name)

@@ -266,7 +266,8 @@ def test_repaired_damage_is_not_listed_again(site: Site) -> None:
     site.check_money("kept", "acknowledged", "audited")
 
 
-def test_advice_for_backup_from_before_rename_pays_each_transfer_once(site: Site) -> None:
+@pytest.mark.parametrize("stops_early", [False, True], ids=["waits", "stops before it has connected"])
+def test_advice_for_backup_from_before_rename_pays_each_transfer_once(site: Site, stops_early: bool) -> None:
     url = site.urls["bank-b"]
     site.stop_banks()
     prepared = site.prepare("prepared")
@@ -287,7 +288,17 @@ def test_advice_for_backup_from_before_rename_pays_each_transfer_once(site: Site
         (replace,) = re.findall(r"`raftcoord (participant replace [^`]+)`", site.run(*audit, code=6).output)
         renamed.callback(serve_in_thread(Wallet("bank-c", url), "bank-c", site.config))
         until(lambda: any(row.refused for row in client.participants()))
+        if stops_early:
+            renamed.close()
         site.run(*replace.split(), "-y")
+        if stops_early:
+            advice = site.run(*audit, code=6).output
+            assert "participant replace" not in advice
+            assert "Start the participant on it, and wait" in advice
+            renamed.callback(serve_in_thread(Wallet("bank-c", url), "bank-c", site.config))
+        # The node lists the connection a moment before the participant has stored the cluster's id.
+        with closing(Wallet("bank-c", url)) as bank:
+            until(bank.cluster)
     (sql,) = re.findall(r"first run: (.*)", site.run(*audit, code=6).stdout)
     run_transaction(url, sql, pay_sql("lost"))
     site.start_banks()

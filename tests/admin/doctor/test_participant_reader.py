@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from raftcoord import COMMIT, TxId, limits
 from raftcoord._internal.env import wall_ms
 from raftcoord.admin.doctor.audit import Audit, AuditFinding, AuditReport
-from raftcoord.admin.doctor.participant_reader import ParticipantReader
+from raftcoord.admin.doctor.participant_reader import ParticipantReader, open_participant
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.databases import drivers
 from raftcoord.databases.programs import BranchStatus, SqlError
@@ -19,6 +19,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import RaftcoordError
 from raftcoord.participants.clusters import ClusterPart
 from raftcoord.participants.records import Records
+from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord_cli.main import main
 from tests.admin.doctor.wallets import Wallet, WalletStep, dump, new_database, pay_sql, read_rows, run_transaction
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER
@@ -114,6 +115,28 @@ def test_reader_finds_rows_by_identity_and_cluster(tmp_path: Path) -> None:
     for name, identity in (("misspelled", ""), ("stored", "0" * 32)):
         with pytest.raises(RaftcoordError, match="does not have the state"):
             open_reader(url, name, identity=identity)
+
+
+@pytest.mark.parametrize("serves_other_cluster", [False, True])
+@pytest.mark.parametrize("is_file", [False, True], ids=["database", "accounts file"])
+def test_accepted_state_must_connect_before_it_is_read(
+    is_file: bool, serves_other_cluster: bool, tmp_path: Path
+) -> None:
+    file = tmp_path / "bank.db"
+    url = f"sqlite:///{file}"
+    source = file if is_file else ResourceConfig.from_url("bank", url)
+    with closing(SqliteParticipant(file) if is_file else Wallet("bank", url)) as bank:
+        if serves_other_cluster:
+            ClusterPart(bank, "west", True, {}).join(OTHER_CLUSTER)
+        with pytest.raises(RaftcoordError, match="Start the participant on it, and wait"):
+            open_participant("bank", source, CLUSTER, bank.identity())
+        for other_identity in ("", "0" * 32):
+            with pytest.raises(RaftcoordError, match=r"does not have the state|does not belong"):
+                open_participant("bank", source, CLUSTER, other_identity)
+
+        ClusterPart(bank, "east", False, {}).join(CLUSTER)
+        with closing(open_participant("bank", source, CLUSTER, bank.identity())) as reader:
+            assert not reader.list_prepared()
 
 
 def test_missing_file_is_not_created(tmp_path: Path) -> None:
