@@ -33,8 +33,9 @@ def describe_unconnected_state(place: str, name: str, cluster: str) -> str:
     """
     return (
         f"{place} has the state of participant {name!r}, but that state has not connected to cluster {cluster} yet. "
-        "Make sure that this is the participant's current database, and not a copy. Start the participant on it, and "
-        "wait until `raftcoord participant ls` shows it as connected. Then repeat this command"
+        "Make sure that this is the participant's current database, and not a copy. If it was restored, pause the "
+        "callers, and first audit and repair it for any other cluster that it serves. Start the participant on it, and "
+        "wait until `raftcoord participant ls` shows it as connected. Then stop it, and repeat this command"
     )
 
 

@@ -128,7 +128,7 @@ def test_accepted_state_must_connect_before_it_is_read(
     with closing(SqliteParticipant(file) if is_file else Wallet("bank", url)) as bank:
         if serves_other_cluster:
             ClusterPart(bank, "west", True, {}).join(OTHER_CLUSTER)
-        with pytest.raises(RaftcoordError, match="Start the participant on it, and wait"):
+        with pytest.raises(RaftcoordError, match=r"any other cluster.*Start the participant on it, and wait"):
             open_participant("bank", source, CLUSTER, bank.identity())
         for other_identity in ("", "0" * 32):
             with pytest.raises(RaftcoordError, match=r"does not have the state|does not belong"):
