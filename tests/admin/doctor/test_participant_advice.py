@@ -167,6 +167,8 @@ def test_advice_after_lost_decisions_splits_no_transfer(site: Site, command: str
         site.run(*shlex.split(chosen), *site.options, code=0 if "committed" in chosen else 3)
     site.start_banks()
     site.check_money("kept", "half", "told")
+    with site.client() as client:
+        until(lambda: not client.transactions("open"))  # after the restore, the audit would list an open abort too
 
     site.stop_banks()
     run_transaction(site.urls["bank-a"], *backup)
