@@ -29,29 +29,7 @@ NOT_PUBLIC: Final = {
 DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py")
 """Helpers that implement a private interface, and therefore come from this release."""
 
-EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
-    "It expects the advice to give a committed request a new txid, which paid twice.": (
-        "tests/cli/test_bad_input.py::test_reused_txid_is_rejected",
-    ),
-    "It expects the summary of an unfinished file to omit what a repeat would do.": (
-        "tests/cli/test_submit_many.py::test_repeated_reason_is_shown_once_and_counted",
-    ),
-    "It expects more round trips than a participant needs.": (
-        "tests/participants/test_database.py::test_phases_apply_once_despite_kill_9[alone-postgresql]",
-        "tests/participants/test_database.py::test_phases_apply_once_despite_kill_9[together-postgresql]",
-        "tests/participants/test_groups.py::test_request_in_a_group_costs_two_round_trips[postgresql]",
-    ),
-    "It calls the private function prepare_begin, which returns several statements.": (
-        "tests/steps/test_silent_connections.py::test_session_from_login_function_has_tcp_limits",
-        "tests/steps/test_silent_connections.py::test_server_rolls_back_silent_participant",
-    ),
-    "It compares a sentence in the code with that release's manual.": (
-        "tests/integrations/test_http.py::test_documented_statuses_match_code",
-    ),
-    "It expects a stored error to show the text after an ambiguous '@' in a URL, which can be a secret.": (
-        "tests/outbox/test_last_errors.py::test_error_is_stored_until_target_recovers",
-    ),
-}
+EXCLUDED: Final[dict[str, tuple[str, ...]]] = {}
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
 

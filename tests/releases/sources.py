@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LATEST = "ec4f9613"
-"""The previous release, 0.8.0."""
+LATEST = "d79149e5"
+"""The previous release, 0.9.0."""
 SHARED: list[Path] = []
 """The directory that all workers of this run share, once conftest.py has set it."""
 

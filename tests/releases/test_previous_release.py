@@ -38,13 +38,14 @@ for command in sys.argv[1:]:
 RELEASE_0_5 = "c087821b"
 RELEASE_0_6 = "35106629"
 RELEASE_0_7 = "7180de2a"
+RELEASE_0_8 = "ec4f9613"
 CALLS = [
     *(f"reserve {name}" for name in ("committed", "aborted", "commits", "aborts")),
     *("confirm committed", "cancel aborted", "confirm commits", "cancel aborts"),
 ]
 
 
-@pytest.fixture(scope="module", params=[LATEST, RELEASE_0_7, RELEASE_0_6, RELEASE_0_5])
+@pytest.fixture(scope="module", params=[LATEST, RELEASE_0_8, RELEASE_0_7, RELEASE_0_6, RELEASE_0_5])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -82,7 +83,7 @@ def test_redis_branches_are_finished_once(releases: tuple[Path, Path], tmp_path:
 
 
 @pytest.mark.slow("it starts mongod")
-@pytest.mark.parametrize("revision", [LATEST, RELEASE_0_7, RELEASE_0_6])
+@pytest.mark.parametrize("revision", [LATEST, RELEASE_0_8, RELEASE_0_7, RELEASE_0_6])
 def test_mongodb_branches_are_finished_once(
     revision: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -141,7 +142,13 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
 @pytest.mark.slow("it starts a node, a service and a caller")
 @pytest.mark.parametrize(
     "release",
-    [LATEST, *(pytest.param(each, marks=pytest.mark.nightly) for each in (RELEASE_0_7, RELEASE_0_6, RELEASE_0_5))],
+    [
+        LATEST,
+        *(
+            pytest.param(each, marks=pytest.mark.nightly)
+            for each in (RELEASE_0_8, RELEASE_0_7, RELEASE_0_6, RELEASE_0_5)
+        ),
+    ],
     indirect=True,
 )
 @pytest.mark.parametrize(
