@@ -5,7 +5,7 @@ This module uses only names of release 0.7, so that earlier releases can run it 
 
 import gc
 import warnings
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import ExitStack
 from functools import partial
 from itertools import product
@@ -103,9 +103,11 @@ def list_related(user: User) -> dict[str, Any]:
     return {"wallet": user.wallet, "cards": user.cards[0], "wallet.cards": user.wallet.cards[0]}
 
 
-def log_in(session: Any, login: str) -> None:
+def log_in(session: Any, login: str, has_cycles: bool) -> None:
     session.info["user"] = session.scalars(LOGINS[login]).unique().one()
-    list_related(session.info["user"])
+    for each in list_related(session.info["user"]).values():
+        if has_cycles:
+            each.itself = each
 
 
 def fail_once(session: Any, related: object) -> None:
@@ -130,9 +132,9 @@ def list_stale(session: Any, other: sa.Connection, view: str, lock: str) -> list
 
 
 def create_endpoint(sessions: Any, work: Callable[..., Any]) -> Any:
-    def get_session(login: str) -> Iterator[Any]:
+    def get_session(login: str, has_cycles: bool) -> Iterator[Any]:
         with sessions() as session:
-            log_in(session, login)
+            log_in(session, login, has_cycles)
             yield session
 
     def endpoint(session: Annotated[Session, Depends(get_session)], lock: str) -> Any:
@@ -142,9 +144,9 @@ def create_endpoint(sessions: Any, work: Callable[..., Any]) -> Any:
 
 
 def create_async_endpoint(sessions: Any, work: Callable[..., Any]) -> Any:
-    async def get_session(login: str) -> AsyncIterator[Any]:
+    async def get_session(login: str, has_cycles: bool) -> AsyncIterator[Any]:
         async with sessions() as session:
-            await session.run_sync(log_in, login)
+            await session.run_sync(log_in, login, has_cycles)
             yield session
 
     async def endpoint(session: Annotated[AsyncSession, Depends(get_session)], lock: str) -> Any:
@@ -153,8 +155,18 @@ def create_async_endpoint(sessions: Any, work: Callable[..., Any]) -> Any:
     return endpoint
 
 
-def observe(url: str, is_async: bool) -> dict[str, dict[str, list[str]]]:
-    """Return the stale relationships, keyed by view and then by "login/lock"."""
+def collect_garbage(*_: object) -> None:
+    gc.collect()
+
+
+def observe(
+    url: str, is_async: bool, locks: Collection[str] = LOCKS, *, collects: bool = False, has_cycles: bool = False
+) -> dict[str, dict[str, list[str]]]:
+    """Return the stale relationships, keyed by view and then by "login/lock".
+
+    With ``collects``, garbage is collected before each statement; otherwise the collector is off.
+    With ``has_cycles``, each related object is in a reference cycle, so only the collector can release it.
+    """
     sync_url = sa.make_url(url).set(drivername="postgresql+psycopg")
     with ExitStack() as stack:
         other_engine = sa.create_engine(sync_url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
@@ -180,6 +192,8 @@ def observe(url: str, is_async: bool) -> dict[str, dict[str, list[str]]]:
             plain = orm.sessionmaker(engine)
             ours = orm.sessionmaker(engine, class_=Session, client=caller, timeout=60)
         attach(engine, "users")
+        if collects:
+            sa.event.listen(getattr(engine, "sync_engine", engine), "before_cursor_execute", collect_garbage)
 
         create = create_async_endpoint if is_async else create_endpoint
         for view in PLAIN_VIEWS:
@@ -188,9 +202,13 @@ def observe(url: str, is_async: bool) -> dict[str, dict[str, list[str]]]:
             decorate = atomic(ours if view == "factory" else None, **options)
             app.post(f"/{view}")(decorate(create(ours, partial(list_stale, other=other, view=view))))
 
-        def post(view: str, **parameters: str) -> Any:
+        def post(view: str, **parameters: Any) -> Any:
+            parameters["has_cycles"] = has_cycles
             other.execute(_SET_CENTS, {"cents": 100})
             gc.disable()  # a collection would hide a reference from a cycle
+            if collects:
+                gc.collect()
+                gc.freeze()  # the collections then examine only this request's objects
             try:
                 if view != "join":
                     return web.post(f"/{view}", params=parameters).raise_for_status().json()
@@ -200,6 +218,6 @@ def observe(url: str, is_async: bool) -> dict[str, dict[str, list[str]]]:
                 gc.enable()
 
         return {
-            view: {f"{login}/{lock}": post(view, login=login, lock=lock) for login, lock in product(LOGINS, LOCKS)}
+            view: {f"{login}/{lock}": post(view, login=login, lock=lock) for login, lock in product(LOGINS, locks)}
             for view in (*PLAIN_VIEWS, *VIEWS)
         }

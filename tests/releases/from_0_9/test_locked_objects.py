@@ -1,0 +1,132 @@
+"""A lock keeps the login's filter, whenever Python collects garbage and whichever options the lock has."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from flask import Flask, g
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import orm
+
+from raftcoord.flask import Raftcoord
+from tests.releases.pairs import Pair
+
+pytestmark = pytest.mark.slow("it runs programs on several releases")
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Item(Base):
+    __tablename__ = "items"
+    cents = orm.mapped_column(sa.Integer, primary_key=True)
+    cart_id = orm.mapped_column(sa.ForeignKey("carts.id"))
+    cart = orm.relationship("Cart", back_populates="items")
+
+
+class Cart(Base):
+    __tablename__ = "carts"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+    user_id = orm.mapped_column(sa.ForeignKey("users.id"))
+    items = orm.relationship(Item, back_populates="cart")
+
+
+class Payment(Base):
+    __tablename__ = "payments"
+    id = orm.mapped_column(sa.ForeignKey("users.id"), primary_key=True)
+
+
+class User(Base):
+    __tablename__ = "users"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+    cart = orm.relationship(Cart, uselist=False)
+    payments = orm.relationship(Payment)
+
+
+IS_CHEAP = Item.cents < 1000
+LOCK = sa.select(User).with_for_update()
+OPTIONS = {
+    "none": [],
+    "other relationship": [orm.selectinload(User.payments)],
+    "other class": [orm.with_loader_criteria(Payment, Payment.id > 0)],
+    "same class": [orm.with_loader_criteria(Item, ~IS_CHEAP)],
+}
+
+
+def sum_carts(login: Any, view: Callable[[Any, Any], object], arguments: list[Any]) -> list[int]:
+    """Run ``view(session, argument)`` in one request for each argument, and return the cart's totals afterwards."""
+    app = Flask(__name__, instance_path=str(Path.cwd()))
+    app.config.update(SQLALCHEMY_DATABASE_URI="sqlite:///shop.db", RAFTCOORD_URL="none")
+    app.config.update(RAFTCOORD_WORKER=False, TESTING=True)
+    db = SQLAlchemy(app)
+    raft = Raftcoord(db, app)
+    with app.app_context():
+        Base.metadata.create_all(db.engine)
+        db.session.add(User(cart=Cart(items=[Item(cents=950), Item(cents=50000)])))
+        db.session.commit()
+
+    @app.before_request
+    def log_in() -> None:
+        g.user = db.session.scalars(login).unique().one()
+
+    @app.post("/<int:number>")
+    @raft.atomic(timeout=60)
+    def total(number: int) -> Any:
+        view(db.session(), arguments[number])
+        return {"cents": sum(each.cents for each in g.user.cart.items)}
+
+    return [app.test_client().post(f"/{number}").get_json()["cents"] for number in range(len(arguments))]
+
+
+def add_fee_and_lock(collects: bool) -> list[int]:
+    def view(session: Any, fee: int) -> None:
+        gc.disable()
+        if collects:
+            sa.event.listen(session.connection(), "before_cursor_execute", lambda *_: gc.collect())
+        g.user.cart.items.append(Item(cents=fee))  # the back reference makes a cycle
+        session.scalar(LOCK)
+
+    login = sa.select(User).join(User.cart).join(Cart.items).where(IS_CHEAP)
+    return sum_carts(login.options(orm.contains_eager(User.cart).contains_eager(Cart.items)), view, [50])
+
+
+def test_collection_during_a_lock_keeps_the_filter(pair: Pair) -> None:
+    pair.changed(add_fee_and_lock, True, before=[51000], now=[1000], as_in="ec4f9613")
+    pair.same(add_fee_and_lock, False, result=[1000], as_in="ec4f9613")
+
+
+def lock_with_options(*names: str) -> list[int]:
+    login = sa.select(User).options(orm.with_loader_criteria(Item, IS_CHEAP))
+    return sum_carts(login, lambda session, name: session.scalar(LOCK.options(*OPTIONS[name])), list(names))
+
+
+def test_lock_keeps_criteria_unless_it_has_its_own_for_that_class(pair: Pair) -> None:
+    pair.changed(lock_with_options, "other relationship", "other class", before=[50950, 50950], now=[950, 950])
+    pair.same(lock_with_options, "none", "same class", result=[950, 50000], as_in="ec4f9613")
+
+
+def lock_repeatedly_with_a_listener() -> list[int]:
+    """Return the total, and the number of the user's options. A listener filters every query, as for soft deletes."""
+    counts = []
+
+    @sa.event.listens_for(orm.Session, "do_orm_execute")
+    def hide_free_items(state: Any) -> None:
+        if state.is_select and not state.is_relationship_load and not state.is_column_load:
+            state.statement = state.statement.options(orm.with_loader_criteria(Item, lambda kind: kind.cents > 0))
+
+    def view(session: Any, locks: int) -> None:
+        for _ in range(locks):
+            session.scalar(LOCK)
+        counts.append(len(sa.inspect(g.user).load_options))
+
+    return sum_carts(sa.select(User).options(orm.with_loader_criteria(Item, IS_CHEAP)), view, [20]) + counts
+
+
+def test_criteria_of_a_listener_neither_replace_the_filter_nor_accumulate(pair: Pair) -> None:
+    pair.changed(lock_repeatedly_with_a_listener, before=[50950, 1], now=[950, 2])
