@@ -16,8 +16,10 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
 
+from raftcoord import ConfigError
+from raftcoord._internal import versions
 from raftcoord.fastapi import internals as of_fastapi
-from raftcoord.integrations.sqlalchemy import filters, loaded_objects
+from raftcoord.integrations.sqlalchemy import filters, loaded_objects, related_objects, weak_objects
 from raftcoord.integrations.sqlalchemy import internals as of_sqlalchemy
 from tests.differential.sqlalchemy_programs import Author
 from tests.steps.engines import Account, web_client
@@ -33,8 +35,8 @@ SQLALCHEMY = {
     "Result": "_yield_per chunks iterator",
     "options": "_sa_orm_load_options",
     "load": "_extra_criteria",
-    "criteria": "_all_mappers",
-    "state": "_pending_mutations",
+    "criteria": "_all_mappers _generate_cache_key",
+    "state": "_pending_mutations _cleanup",
     "collection": "_sa_adapter",
     "events": "_event_descriptors after_begin._clslevel",
     "Flask": "_db",
@@ -86,6 +88,20 @@ def test_sqlalchemy_has_its_private_names() -> None:
     assert of_sqlalchemy.entity_of(sqlalchemy.select(Account)) is Account.__mapper__, "plugin_subject"
 
 
+@pytest.mark.parametrize(
+    "owner",
+    ["Session", "SessionTransaction", "Select", "attribute", "Result", "load", "criteria", "state", "collection"],
+)
+def test_missing_private_name_of_sqlalchemy_is_refused(owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def has_attribute(value: object, name: str) -> bool:
+        return name != hidden and hasattr(value, name)
+
+    monkeypatch.setattr(versions, "hasattr", has_attribute, raising=False)
+    for hidden in re.findall(r"\b_\w+", SQLALCHEMY[owner]):
+        with pytest.raises(ConfigError, match=hidden):
+            of_sqlalchemy.check_names()
+
+
 async def test_fastapi_has_its_private_names() -> None:
     app, router, requests = FastAPI(), APIRouter(), []
 
@@ -110,7 +126,8 @@ async def test_fastapi_has_its_private_names() -> None:
 
 
 @pytest.mark.parametrize(
-    ("modules", "names"), [([of_sqlalchemy, filters, loaded_objects], SQLALCHEMY), ([of_fastapi], FASTAPI)]
+    ("modules", "names"),
+    [([of_sqlalchemy, filters, loaded_objects, related_objects, weak_objects], SQLALCHEMY), ([of_fastapi], FASTAPI)],
 )
 def test_private_names_are_listed_and_used_in_their_files(modules: list[ModuleType], names: dict[str, str]) -> None:
     def used_in(path: Path) -> set[str]:

@@ -80,7 +80,7 @@ class WeakObject:
         self._unmapped = {name: _convert(value, self._weaken) for name, value in unmapped.items()}
 
     def _weaken(self, value: Any) -> Any:
-        if not hasattr(type(value), "_sa_class_manager"):
+        if not hasattr(type(value), orm.ClassManager.MANAGER_ATTR):
             return value
         self.referents.append(WeakObject(orm.attributes.instance_state(value), has_unmapped=False))
         return self.referents[-1]
