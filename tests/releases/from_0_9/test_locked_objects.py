@@ -111,6 +111,46 @@ def test_lock_keeps_criteria_unless_it_has_its_own_for_that_class(pair: Pair) ->
     pair.same(lock_with_options, "none", "same class", result=[950, 50000], as_in="ec4f9613")
 
 
+def lock_twice() -> list[int]:
+    def view(session: Any, name: str) -> None:
+        session.scalar(LOCK.options(*OPTIONS["same class"]))
+        session.scalar(LOCK.options(*OPTIONS[name]))
+
+    return sum_carts(sa.select(User), view, ["other relationship"])
+
+
+def test_criteria_of_an_earlier_lock_are_not_kept(pair: Pair) -> None:
+    pair.same(lock_twice, result=[50950])
+
+
+def load_items_in_two_locks() -> list[int]:
+    def view(session: Any, cents: int) -> None:
+        lock = sa.select(Cart).filter_by(id=g.user.cart.id).options(orm.selectinload(Cart.items)).with_for_update()
+        session.scalar(lock)
+        session.execute(sa.insert(Item).values(cents=cents, cart_id=g.user.cart.id))
+        session.scalar(lock)
+
+    return sum_carts(sa.select(User).options(orm.with_loader_criteria(Item, IS_CHEAP)), view, [7])
+
+
+def test_collection_that_a_lock_has_loaded_without_the_filter_is_refreshed(pair: Pair) -> None:
+    pair.same(load_items_in_two_locks, result=[50957])
+
+
+def read_items_between_two_locks() -> list[int]:
+    def view(session: Any, cents: int) -> None:
+        lock = sa.select(Cart).filter_by(id=g.user.cart.id).options(*OPTIONS["other class"]).with_for_update()
+        assert session.scalar(lock).items
+        session.execute(sa.insert(Item).values(cents=cents, cart_id=g.user.cart.id))
+        session.scalar(lock)
+
+    return sum_carts(sa.select(User).options(orm.with_loader_criteria(Item, IS_CHEAP)), view, [7])
+
+
+def test_second_lock_refreshes_a_collection_with_the_kept_filter(pair: Pair) -> None:
+    pair.changed(read_items_between_two_locks, before=[50957], now=[957])
+
+
 def lock_repeatedly_with_a_listener() -> list[int]:
     """Return the total, and the number of the user's options. A listener filters every query, as for soft deletes."""
     counts = []
