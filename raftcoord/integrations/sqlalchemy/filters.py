@@ -12,10 +12,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from operator import eq
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import ClauseList, ColumnClause, ColumnElement, ScalarSelect, Select, Table, inspect, orm
 from sqlalchemy.exc import NoReferenceError
 from sqlalchemy.sql.selectable import SelectStatementGrouping
+
+restored_criteria: WeakKeyDictionary[Any, list[Any]] = WeakKeyDictionary()
+"""The options that a lock has put back, keyed by state. They filter later loads, but do not decide what is reloaded."""
 
 
 def find_filters(source: Any, *, checks_joins: bool = False) -> set[Any]:
@@ -27,6 +31,8 @@ def find_filters(source: Any, *, checks_joins: bool = False) -> set[Any]:
     """
     is_state = isinstance(source, orm.InstanceState)
     options = source.load_options if is_state else getattr(source, "_with_options", ())
+    if is_state and source in restored_criteria:
+        options = [each for each in options if each not in restored_criteria[source]]
     loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
     if is_state:
         loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)

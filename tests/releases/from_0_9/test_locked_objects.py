@@ -151,6 +151,28 @@ def test_second_lock_refreshes_a_collection_with_the_kept_filter(pair: Pair) -> 
     pair.changed(read_items_between_two_locks, before=[50957], now=[957])
 
 
+def filter_items_between_locks() -> list[int]:
+    bare_lock = sa.select(Cart).with_for_update()
+    lock = bare_lock.options(*OPTIONS["other class"])
+
+    def view(session: Any, queries: tuple[Any, Any]) -> None:
+        narrowing, last_lock = queries
+        cart = g.user.cart
+        session.scalar(lock)
+        session.scalar(narrowing)
+        assert cart.items
+        session.scalar(last_lock)
+
+    with_and = sa.select(Cart).options(orm.selectinload(Cart.items.and_(IS_CHEAP)))
+    with_criteria = bare_lock.options(orm.with_loader_criteria(Item, IS_CHEAP))
+    login = sa.select(User).options(orm.with_loader_criteria(Item, Item.cents > 0))
+    return sum_carts(login, view, [(with_and, bare_lock), (with_criteria, lock)])
+
+
+def test_kept_criteria_do_not_replace_a_narrower_filter(pair: Pair) -> None:
+    pair.same(filter_items_between_locks, result=[950, 950])
+
+
 def lock_repeatedly_with_a_listener() -> list[int]:
     """Return the total, and the number of the user's options. A listener filters every query, as for soft deletes."""
     counts = []
