@@ -1,0 +1,112 @@
+"""Gives the sets in a model the same order in every process.
+
+A set is sent as a list, so its order is part of the digest that identifies a repeated request. That order follows the
+members' hashes, and some hashes differ between processes. Only sets with such members are sorted. The others must keep
+their order, because the ledger may have their digests from release 0.9 or earlier.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import os
+import sys
+from collections import deque
+from collections.abc import Callable
+from datetime import datetime, time, timedelta
+from enum import Enum
+from numbers import Number
+from types import FunctionType
+from typing import Any, Final
+from uuid import UUID
+
+_IS_SEED_RANDOM: Final = bool(sys.flags.ignore_environment) or os.environ.get("PYTHONHASHSEED", "") in ("", "random")
+_NONE_HASH_VARIES: Final = hash(None) >= 1 << 32
+"""Python 3.11 hashes None by its address, which is low only if it is fixed. Later versions use a 32-bit constant."""
+
+
+def sort_sets(value: Any, dump: Callable[[Any], Any]) -> Any:
+    """Return ``value`` with a sorted list for each set whose order varies. The caller's objects are not modified.
+
+    ``dump`` serializes a member. Members are sorted by that form, because they may not be comparable.
+    """
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, Enum):
+        content = sort_sets(value.value, dump)
+        return value if content is value.value else content
+    if isinstance(value, dict):
+        items = {key: sort_sets(each, dump) for key, each in value.items()}
+        return value if all(items[key] is each for key, each in value.items()) else items
+    if isinstance(value, list | tuple | deque | set | frozenset):
+        members = [sort_sets(each, dump) for each in value]
+        if isinstance(value, set | frozenset) and any(map(_hash_varies, value)):
+            return sorted(members, key=lambda each: ascii(dump(each)))
+        return value if all(new is old for new, old in zip(members, value, strict=True)) else members
+    return _sort_fields(value, dump)
+
+
+def _sort_fields(value: Any, dump: Callable[[Any], Any]) -> Any:
+    result = value
+    for name in _list_sent_fields(value):
+        field = getattr(value, name, None)
+        ordered = sort_sets(field, dump)
+        if ordered is field:
+            continue
+        if result is value:
+            result = copy.copy(value)  # a constructor would run the application's validation again
+        if hasattr(value, "__struct_fields__"):
+            from msgspec.structs import force_setattr
+
+            force_setattr(result, name, ordered)
+        else:
+            object.__setattr__(result, name, ordered)
+    return result
+
+
+def _list_sent_fields(value: Any) -> list[str]:
+    """Return the field names of a dataclass, an attrs class or a Struct. Other values have none."""
+    kind: Any = type(value)
+    if dataclasses.is_dataclass(kind):
+        return [field.name for field in dataclasses.fields(kind)]
+    if not hasattr(kind, "__struct_fields__"):
+        return [field.name for field in getattr(kind, "__attrs_attrs__", ())]
+    names = kind.__struct_fields__
+    if not kind.__struct_config__.omit_defaults or kind.__struct_config__.array_like:
+        return list(names)
+    # msgspec recognizes a default by its identity, so it would send a sorted copy.
+    defaults = dict(zip(reversed(names), reversed(kind.__struct_defaults__), strict=False))
+    return [name for name in names if getattr(value, name, None) is not defaults.get(name)]
+
+
+def _hash_varies(value: Any) -> bool:
+    """Return whether another process may compute a different hash for ``value``.
+
+    The result is False for a dataclass or Struct that defines its own hash, which may be stable.
+    """
+    kind: Any = type(value)
+    if value is None:
+        return _NONE_HASH_VARIES
+    if hash(value) == object.__hash__(value):  # the address, as for NaN
+        return True
+    if isinstance(value, Number | UUID | timedelta) or hash(value) == 0:  # an empty string has the hash 0
+        return False
+    if isinstance(value, datetime | time) and value.utcoffset() is not None:
+        return False
+    if isinstance(value, tuple | frozenset):
+        return any(map(_hash_varies, value))
+    if hasattr(kind, "__struct_fields__"):
+        return not isinstance(kind.__hash__, FunctionType)  # msgspec's hash includes the address of the class
+    if dataclasses.is_dataclass(kind):
+        return _dataclass_hash_varies(value)
+    return _IS_SEED_RANDOM
+
+
+def _dataclass_hash_varies(value: Any) -> bool:
+    fields = [each for each in dataclasses.fields(value) if (each.compare if each.hash is None else each.hash)]
+    hashed = tuple(getattr(value, each.name, None) for each in fields)
+    try:
+        is_generated = hash(hashed) == hash(value)
+    except TypeError:
+        return False
+    return is_generated and _hash_varies(hashed)

@@ -1,0 +1,128 @@
+"""A request that another process repeats has the same digest and txid."""
+
+from collections import deque
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum, IntEnum
+from typing import Any
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+
+from raftcoord import txid_for
+from raftcoord.api.payloads import compute_digest, validate_payloads
+from tests.releases.pairs import Pair
+
+pytestmark = [pytest.mark.real_start, pytest.mark.slow("each process needs its own hash seed")]
+
+NUMBERS = range(1, 400, 13)
+SEATS = frozenset(f"A{number}" for number in NUMBERS)
+Letter = Enum("Letter", "a b c d e f g h i j k l m n o p")
+Level = IntEnum("Level", "a b c d e f g h i j k l m n o p")
+
+
+class Model(pydantic.BaseModel):
+    value: Any
+
+
+class Struct(msgspec.Struct, frozen=True):
+    value: Any
+
+
+class Defaults(msgspec.Struct, omit_defaults=True):
+    seats: frozenset[str] = SEATS
+    extras: set[str] = set()
+
+
+class Queue(pydantic.BaseModel):
+    rows: deque[frozenset[str]]
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    value: Any
+    note: str = field(default="not hashed", compare=False)
+
+
+@dataclass
+class Customer:
+    number: int
+    name: str
+
+    def __hash__(self) -> int:
+        return self.number
+
+
+def digest(model: Any) -> str:
+    return compute_digest(validate_payloads({"bank": model}))
+
+
+def digest_sets_of_text() -> list[str]:
+    values = [
+        set(SEATS),
+        set(Letter),
+        {*SEATS, 1, 2.5},
+        {seat.encode() for seat in SEATS},
+        {date.fromordinal(number) for number in NUMBERS},
+        {(1, seat) for seat in SEATS},
+        {SEATS},
+        {SEATS - {seat} for seat in SEATS},
+        {"rows": [(Row(SEATS),)]},
+    ]
+    models = [kind(value=value) for kind in (Model, Struct) for value in values]
+    nested = [Struct({Row(seat) for seat in SEATS}), Model(value=Struct(SEATS)), Queue(rows=deque([SEATS]))]
+    return [digest(each) for each in (*models, *nested)]
+
+
+def digest_varying_sets() -> list[str]:
+    return [*digest_sets_of_text(), digest(Struct({Struct(seat) for seat in SEATS}))]
+
+
+def digest_stable_sets() -> list[str]:
+    values = [
+        *({kind(number) for number in NUMBERS} for kind in (int, float, Decimal, timedelta)),
+        set(Level),
+        {UUID(int=number) for number in NUMBERS},
+        {datetime.fromtimestamp(number, UTC) for number in NUMBERS},
+        {(number, "") for number in NUMBERS},
+        {frozenset({number, 1000}) for number in NUMBERS},
+        [{"b"}, set(), "z", "a"],
+    ]
+    models = [kind(value=value) for kind in (Model, Struct) for value in values]
+    records = [Struct({Row(number) for number in NUMBERS}), Struct({Customer(number, "a") for number in NUMBERS})]
+    return [digest(each) for each in (*models, *records, Defaults())]
+
+
+def derive_txid(is_from_driver: bool) -> str:
+    class Int64(int):
+        """The kind of integer that PyMongo and pika return."""
+
+    kind = Int64 if is_from_driver else int
+    return str(txid_for("pay", kind(1_800_000_000_000)))
+
+
+def test_set_has_one_digest_in_every_process(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "random")
+    first, second = (pair.run(digest_varying_sets, is_earlier=False) for _ in range(2))
+    assert first == second
+    first, second = (pair.run(digest_varying_sets, is_earlier=True) for _ in range(2))
+    assert set(first).isdisjoint(second)
+
+
+@pytest.mark.parametrize(
+    ("seed", "program"), [("random", digest_stable_sets), ("0", digest_sets_of_text), ("7", digest_sets_of_text)]
+)
+def test_stable_digests_are_kept(pair: Pair, monkeypatch: pytest.MonkeyPatch, seed: str, program: Any) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", seed)
+    digests = pair.run(program, is_earlier=True)
+    assert isinstance(digests, list)
+    assert pair.run(program, is_earlier=False) == digests
+
+
+def test_time_can_come_from_a_driver(pair: Pair) -> None:
+    txid = derive_txid(False)
+    pair.changed(derive_txid, True, before="raises LocalProtocolError", now=txid)
+    pair.same(derive_txid, False, result=txid)
