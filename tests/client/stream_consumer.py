@@ -1,0 +1,44 @@
+"""Runs the consumer of docs/reference/submit.md on a Redis stream, until the stream has no more messages.
+
+    python -m tests.client.stream_consumer URL [ID]
+
+The process is killed before it acknowledges the message with that id.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import redis
+
+from raftcoord import Client
+from tests.support.pages import program
+
+STREAM = "payments"
+GROUP = "consumers"
+
+
+def receive(broker: Any, fatal_id: str = "") -> Iterator[SimpleNamespace]:
+    """Yield the unacknowledged messages, and then the new ones."""
+    for position in ("0", ">"):
+        for _, entries in broker.xreadgroup(GROUP, "consumer", {STREAM: position}):
+            for entry_id, fields in entries:
+                message = SimpleNamespace(**json.loads(fields[b"body"]))
+                if message.id == fatal_id:
+                    message.ack = partial(os.kill, os.getpid(), signal.SIGKILL)
+                else:
+                    message.ack = partial(broker.xack, STREAM, GROUP, entry_id)
+                yield message
+
+
+if __name__ == "__main__":
+    with Client.from_env() as client:
+        messages = receive(redis.Redis.from_url(sys.argv[1]), *sys.argv[2:])
+        program("consume participants")["consume"](client, messages)
