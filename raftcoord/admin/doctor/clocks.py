@@ -159,8 +159,8 @@ def _check_horizon_offset(ahead_ms: float, error_ms: float, retention_ms: int, h
     if early_ms > limits.ClockBounds.spread_ms_max:
         kept = _format_long_duration(retention_ms)
         what = (
-            f"transactions that finished {_format_long_duration(-ahead_ms)} ago are deleted, although the retention is "
-            f"{kept}"
+            f"finished transactions that were created {_format_long_duration(-ahead_ms)} ago are deleted, although "
+            f"the retention is {kept}"
         )
         fix = "no action is needed; this is temporary. Either clocks were wrong, or the retention used to be shorter"
         return Row(CLUSTER, HORIZON, Severity.WARNING, what, fix)
@@ -168,7 +168,7 @@ def _check_horizon_offset(ahead_ms: float, error_ms: float, retention_ms: int, h
         CLUSTER,
         HORIZON,
         Severity.OK,
-        f"transactions that finished more than {_format_long_duration(-ahead_ms)} ago are deleted",
+        f"finished transactions that were created more than {_format_long_duration(-ahead_ms)} ago are deleted",
     )
 
 

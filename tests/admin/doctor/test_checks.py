@@ -154,6 +154,12 @@ def test_horizon_is_checked_against_clock_and_retention(ahead_ms: int, verdict: 
     assert bool(row.fix) is (verdict is not Severity.OK)
 
 
+@pytest.mark.parametrize("ahead_ms", [-1000, -HOUR_MS])
+def test_retention_is_reported_as_counted_from_creation(ahead_ms: int) -> None:
+    (row,) = of_horizon(ahead_ms)
+    assert "that were created" in str(row)
+
+
 def test_future_horizon_is_detected_despite_skew() -> None:
     assert of_horizon(24 * HOUR_MS, n1=48 * HOUR_MS)[-1].verdict is Severity.ERROR
     assert "raftcoord horizon lower" in of_horizon(24 * HOUR_MS)[-1].fix
