@@ -129,7 +129,7 @@ class HorizonAdvancer:
         """Move the horizon one step towards its target.
 
         A step passes at most ``retire_rows_max`` decisions. The exception is that decisions whose txids have the same
-        millisecond timestamp are always forgotten together.
+        millisecond timestamp are always forgotten together. NodeDb deletes their rows over several writes.
         """
         self._timers.cancel(self._next_move)
         horizon_ms = self._replica.ledger.horizon_ms

@@ -346,7 +346,7 @@ def test_record_damaged_at_runtime_is_detected(tmp_path: Path) -> None:
         with pytest.raises(CorruptionError, match=victim.txid.hex()):
             read()
     edited(tmp_path, ("DELETE FROM decisions WHERE txid = ?", (victim.txid,)))
-    damage = db._reader.load_table(Damages, {}, print, 100).rows[0]
+    damage = db._reader.load_table(Damages, {}, print, 100, b"").rows[0]
     forged = Damages.rows.pack(damage._replace(acknowledged_by=""))[2]
     edited(tmp_path, ("UPDATE damages SET record = ?", (forged,)))
     with pytest.raises(CorruptionError, match="damage recorded"):

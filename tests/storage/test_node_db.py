@@ -429,7 +429,7 @@ def test_retention_does_not_rewrite_damaged_group(tmp_path: Path, damaged: str) 
 def test_lookup_decodes_only_the_group_that_has_the_txid(tmp_path: Path) -> None:
     db, made, start_ms = a_group_of_decisions(tmp_path)
     between = TxId.new(start_ms + 5, b"\xff" * 10)
-    with patch("raftcoord.storage.reader.decode_decisions", side_effect=AssertionError):
+    with patch("raftcoord.storage.reader.decode_newest_first", side_effect=AssertionError):
         assert db.decision(between) is None
     assert db.decision(made[-1].txid) == made[-1]
     db.close()

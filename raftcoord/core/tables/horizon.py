@@ -93,7 +93,7 @@ def is_lowering(damage: Damage) -> bool:
     return damage.branch == HORIZON_PSEUDO_BRANCH and is_acknowledged_at_once and damage.txid.ms == damage.at_ms
 
 
-def _txid_bound(horizon_ms: int) -> bytes:
+def horizon_bound(horizon_ms: int) -> bytes:
     """Return the smallest txid that is not older than the horizon."""
     return txid_lower_bound(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
 
@@ -107,21 +107,21 @@ class Horizon(Table):
     def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.ms: int = stored.fields.get("horizon_ms", 0)
-        ledger[Decisions].bound = _txid_bound(self.ms)
+        ledger[Decisions].bound = horizon_bound(self.ms)
 
     def _advance(self, command: AdvanceHorizon, term: int, index: int) -> ApplyResult:
         if command.before_ms <= self.ms:
             return UNCHANGED
         self.ms = self.pending.fields["horizon_ms"] = command.before_ms
         for table in self.ledger:
-            table.forget_before(_txid_bound(command.before_ms))
+            table.forget_before(horizon_bound(command.before_ms))
         return CHANGED
 
     def _lower(self, command: LowerHorizon, term: int, index: int) -> ApplyResult:
-        is_lower = _txid_bound(command.horizon_ms) < _txid_bound(self.ms)
+        is_lower = horizon_bound(command.horizon_ms) < horizon_bound(self.ms)
         if command.was_ms != self.ms or not is_lower:
             return UNCHANGED
-        if not self.ledger[Decisions].lower_horizon(_txid_bound(command.horizon_ms)):
+        if not self.ledger[Decisions].lower_horizon(horizon_bound(command.horizon_ms)):
             return UNCHANGED
         self.ms = command.horizon_ms
         self.pending = TableChange(fields={"horizon_ms": self.ms}, before=self.pending)
