@@ -11,7 +11,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcoord._internal.env import wall_ms
-from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, Unreadable, describe_unconnected_state
+from raftcoord.admin.doctor.branch_readers import (
+    STATUS_BY_STATE,
+    AccountsReader,
+    Unreadable,
+    describe_unconnected_state,
+)
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers
 from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError
@@ -27,20 +32,20 @@ ParticipantSource = Path | ResourceConfig
 _LOOKUPS_MAX: Final = 200
 """Txids per query. SQLite allows 500 terms in a UNION."""
 
-_STATUS_BY_STATE: Final = {
-    BranchState.PREPARED: BranchStatus.PREPARED,
-    BranchState.COMMITTED: BranchStatus.COMMITTED,
-    BranchState.ABORTED: BranchStatus.ABSENT,
-    BranchState.UNKNOWN: BranchStatus.ABSENT,
-    BranchState.EXPIRED: BranchStatus.UNKNOWN,
-}
 
-
-def open_participant(name: str, source: ParticipantSource, cluster: str, identity: str) -> BranchReader:
+def open_participant(
+    name: str, source: ParticipantSource, cluster: str, identity: str
+) -> AccountsReader | ParticipantReader:
     """Return a reader for participant ``name``. Raises RaftcoordError if ``source`` is unreadable or another's."""
     if isinstance(source, Path):
         return AccountsReader(name, source, cluster, identity)
     return ParticipantReader(source, cluster, identity)
+
+
+def _validate_stored_name(name: str) -> str:
+    if "'" in name or "\\" in name:  # the name becomes part of SQL statements
+        raise ConfigError(f"the table raftcoord_participants has the invalid name {name!r}")
+    return name
 
 
 class ParticipantReader:
@@ -60,6 +65,7 @@ class ParticipantReader:
         try:
             self._refuse_replica()
             self._stored_name = self._find_stored_name(cluster, identity)
+            self._other_clusters = self._find_other_clusters()
         except BaseException:
             self.close()
             raise
@@ -93,10 +99,15 @@ class ParticipantReader:
                 "the audit with both names"
             )
         # The first cluster may also have a row NAME@CLUSTER, but its branches are under the plain name.
-        found = min(names, key=lambda name: "@" in name)
-        if "'" in found or "\\" in found:  # the name becomes part of SQL statements
-            raise ConfigError(f"the table raftcoord_participants has the invalid name {found!r}")
-        return found
+        return _validate_stored_name(min(names, key=lambda name: "@" in name))
+
+    def _find_other_clusters(self) -> list[Records]:
+        rows = self._read(
+            "SELECT other.participant FROM raftcoord_participants own JOIN raftcoord_participants other "
+            "ON other.identity = own.identity AND other.cluster <> own.cluster "
+            f"WHERE own.participant = '{self._stored_name}'"
+        )
+        return [Records(_validate_stored_name(name)) for (name,) in rows]
 
     def list_committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
         rows = self._read(
@@ -111,24 +122,33 @@ class ParticipantReader:
 
     def read_statuses(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
         """Return the state of each transaction's branch, or UNKNOWN if its row may have been pruned."""
-        return {txid: _STATUS_BY_STATE[state] for txid, state in self._read_states(list(txids)).items()}
+        return {txid: STATUS_BY_STATE[state] for txid, state in self.read_states(list(txids)).items()}
 
     def has_aborted(self, txid: TxId) -> bool:
         """Return whether the participant has recorded an abort of its branch."""
-        return self._read_states([txid])[txid] is BranchState.ABORTED
+        return self.read_states([txid])[txid] is BranchState.ABORTED
 
     def select_unrecorded(self, txids: Sequence[TxId]) -> list[TxId]:
         """Return the transactions in ``txids`` for which the participant has no row."""
-        states = self._read_states(txids)
+        states = self.read_states(txids)
         return [txid for txid in txids if states[txid] in (BranchState.UNKNOWN, BranchState.EXPIRED)]
 
-    def _read_states(self, txids: Sequence[TxId]) -> dict[TxId, BranchState]:
+    def read_states(self, txids: Sequence[TxId]) -> dict[TxId, BranchState]:
+        """Like ``read_statuses``, but distinguishes an abort from a missing record."""
+        return self._find_states(self._records, txids)
+
+    def may_have_run_in_other_cluster(self, txids: Sequence[TxId]) -> bool:
+        """Return whether the participant has, or may have pruned, another cluster's record of one of ``txids``."""
+        states = (state for records in self._other_clusters for state in self._find_states(records, txids).values())
+        return any(state is not BranchState.UNKNOWN for state in states)
+
+    def _find_states(self, records: Records, txids: Sequence[TxId]) -> dict[TxId, BranchState]:
         states: dict[TxId, BranchState] = {}
         for start in range(0, len(txids), _LOOKUPS_MAX):
             batch = txids[start : start + _LOOKUPS_MAX]
             with self._translate_errors():
                 # Only the greatest pruned txid shows what was pruned. The txid of a keyed submit can be old and intact.
-                found = self._records.find_all(self._session, batch, now_ms=0, retention_ms=0, ahead=None)
+                found = records.find_all(self._session, batch, now_ms=0, retention_ms=0, ahead=None)
             states.update({txid: state for txid, (state, _) in found.items()})
         return states
 

@@ -1,0 +1,115 @@
+"""Judges whether a key has committed, from the records of its attempts. This module performs no I/O.
+
+A key may run again under a new time only if both of these are proved:
+
+- No attempt can commit in the future. Either the ledger has a refusal, at which every caller stops, or it returns
+  FORGOTTEN. All attempts share one time, so it then decides none of them.
+- No attempt has committed. A commit needs every participant's vote, and a yes vote leaves a record until it is pruned.
+  A read-only vote leaves none, so a commit that changed nothing anywhere counts as not committed.
+
+An abort in the ledger concerns only one attempt, even if an operator has recorded it.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from raftcoord.core.participant import BranchState
+from raftcoord.types import State, TxId
+
+
+class KeyState(enum.StrEnum):
+    """The result for a key. The values appear in JSON output."""
+
+    COMMITTED = "committed"
+    NOT_COMMITTED = "not_committed"
+    """The key has not committed, and never can."""
+    UNKNOWN = "unknown"
+
+
+class Attempt(NamedTuple):
+    """An attempt's state in the ledger, and in each participant that was read."""
+
+    txid: TxId
+    state: State
+    is_refused: bool
+    branches: Mapping[str, BranchState]
+
+    def list_branches(self, state: BranchState) -> list[str]:
+        """Return the participants whose branch is in ``state``."""
+        return [name for name, found in self.branches.items() if found is state]
+
+
+class KeyEvidence(NamedTuple):
+    """The records of a key.
+
+    Attributes:
+        participants: The participants that the request names.
+        attempts: The attempts in order. The last is a commit, or follows all that have left a record.
+        doubts: Why the records may be incomplete, each with the operator's next step.
+    """
+
+    participants: Collection[str]
+    attempts: Sequence[Attempt]
+    doubts: Sequence[str] = ()
+
+
+class Judgement(NamedTuple):
+    """A key's state. For UNKNOWN, ``reason`` gives the cause and the operator's next step."""
+
+    state: KeyState
+    reason: str = ""
+
+
+def judge_key(evidence: KeyEvidence) -> Judgement:
+    """Return what ``evidence`` proves about a key."""
+    attempts = evidence.attempts
+    if any(attempt.state is State.COMMITTED for attempt in attempts):
+        return Judgement(KeyState.COMMITTED)
+    for attempt in attempts:
+        if reason := _describe_unfinished(attempt):
+            return Judgement(KeyState.UNKNOWN, reason)
+    if any(attempt.list_branches(BranchState.COMMITTED) for attempt in attempts):
+        return Judgement(KeyState.COMMITTED)
+    if reason := _describe_missing_proof(evidence):
+        return Judgement(KeyState.UNKNOWN, reason)
+    return Judgement(KeyState.NOT_COMMITTED)
+
+
+def _describe_unfinished(attempt: Attempt) -> str:
+    """Return advice if the attempt has a prepared branch or contradictory records, and otherwise ""."""
+    committed = ", ".join(attempt.list_branches(BranchState.COMMITTED))
+    if committed and (attempt.state is State.ABORTED or attempt.list_branches(BranchState.ABORTED)):
+        return (
+            f"its attempt {attempt.txid} is committed in {committed}, but aborted elsewhere. Do not submit it again; "
+            "make the participants' data match by hand"
+        )
+    if prepared := ", ".join(attempt.list_branches(BranchState.PREPARED)):
+        return (
+            f"its attempt {attempt.txid} is still prepared in {prepared}. Run `raftcoord doctor --audit` with the same "
+            "participants, and follow its advice. Then let the participants finish, and repeat this check"
+        )
+    return ""
+
+
+def _describe_missing_proof(evidence: KeyEvidence) -> str:
+    """Return why a key without a record of a commit may still have one, now or later. Returns "" if it cannot."""
+    if evidence.doubts:
+        return evidence.doubts[0]
+    if _can_still_commit(evidence.attempts):
+        return "it can still commit. Submit it with its original time, and not with a new one"
+    for name in evidence.participants:
+        if any(attempt.branches[name] is BranchState.EXPIRED for attempt in evidence.attempts):
+            return f"participant {name} has pruned its records of that time. Look for the request in your own data"
+    return ""
+
+
+def _can_still_commit(attempts: Sequence[Attempt]) -> bool:
+    is_refused = False
+    for attempt in attempts:
+        if attempt.state is not State.ABORTED:
+            return attempt.state is State.UNDECIDED and not is_refused
+        is_refused = attempt.is_refused
+    return True
