@@ -166,3 +166,12 @@ def test_failed_regrouping_loses_nothing(tmp_path: Path) -> None:
         opened(tmp_path)
     with closing(opened(tmp_path)) as db:
         assert list_all(db) == made
+
+
+def test_groups_of_a_txid_are_selected_in_the_index(tmp_path: Path) -> None:
+    """A regrouped file has a thousand groups in one span, and SQLite must not read them all for each page."""
+    condition, parameters = group_lookup_sql(bytes(16))
+    with closing(opened(tmp_path)), closing(sqlite3.connect(tmp_path / "node.db")) as raw:
+        plan = str(raw.execute(f"EXPLAIN QUERY PLAN SELECT * FROM decisions {condition}", parameters).fetchall())
+    assert "COVERING INDEX" in plan
+    assert "SCAN" not in plan
