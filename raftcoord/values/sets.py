@@ -13,14 +13,15 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable
-from datetime import datetime, time, timedelta
+from datetime import date, datetime, time
 from enum import Enum
-from numbers import Number
+from ipaddress import IPv4Address
+from pathlib import PurePath
 from types import FunctionType
 from typing import Any, Final
-from uuid import UUID
 
 _IS_SEED_RANDOM: Final = bool(sys.flags.ignore_environment) or os.environ.get("PYTHONHASHSEED", "") in ("", "random")
+_SEEDED_HASHES: Final = {kind.__hash__ for kind in (str, bytes, date, datetime, time, Enum, PurePath, IPv4Address)}
 _NONE_HASH_VARIES: Final = hash(None) >= 1 << 32
 """Python 3.11 hashes None by its address, which is low only if it is fixed. Later versions use a 32-bit constant."""
 
@@ -80,16 +81,13 @@ def _list_sent_fields(value: Any) -> list[str]:
 
 
 def _hash_varies(value: Any) -> bool:
-    """Return whether another process may compute a different hash for ``value``.
-
-    The result is False for a dataclass or Struct that defines its own hash, which may be stable.
-    """
+    """Return whether the hash of ``value`` is known to differ between processes. Any other hash may be stable."""
     kind: Any = type(value)
     if value is None:
         return _NONE_HASH_VARIES
     if hash(value) == object.__hash__(value):  # the address, as for NaN
         return True
-    if isinstance(value, Number | UUID | timedelta) or hash(value) == 0:  # an empty string has the hash 0
+    if hash(value) == 0:  # an empty string has the hash 0
         return False
     if isinstance(value, datetime | time) and value.utcoffset() is not None:
         return False
@@ -99,7 +97,8 @@ def _hash_varies(value: Any) -> bool:
         return not isinstance(kind.__hash__, FunctionType)  # msgspec's hash includes the address of the class
     if dataclasses.is_dataclass(kind):
         return _dataclass_hash_varies(value)
-    return _IS_SEED_RANDOM
+    is_from_attrs = isinstance(kind.__hash__, FunctionType) and kind.__hash__.__code__.co_filename.startswith("<attrs ")
+    return _IS_SEED_RANDOM and (kind.__hash__ in _SEEDED_HASHES or is_from_attrs)  # attrs hashes the class's name
 
 
 def _dataclass_hash_varies(value: Any) -> bool:

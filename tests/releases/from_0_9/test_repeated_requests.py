@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum
+from ipaddress import IPv4Interface, IPv4Network
 from typing import Any
 from uuid import UUID
 
@@ -93,7 +94,11 @@ def digest_stable_sets() -> list[str]:
     ]
     models = [kind(value=value) for kind in (Model, Struct) for value in values]
     records = [Struct({Row(number) for number in NUMBERS}), Struct({Customer(number, "a") for number in NUMBERS})]
-    return [digest(each) for each in (*models, *records, Defaults())]
+    addresses = [
+        Model(value={pydantic.HttpUrl(f"https://h{number}.example/") for number in NUMBERS}),
+        *(Model(value={kind(number) for number in NUMBERS}) for kind in (IPv4Network, IPv4Interface)),
+    ]
+    return [digest(each) for each in (*models, *records, *addresses, Defaults())]
 
 
 def derive_txid(is_from_driver: bool) -> str:
