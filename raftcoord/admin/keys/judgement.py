@@ -46,7 +46,7 @@ class KeyEvidence(NamedTuple):
     """The records of a key.
 
     Attributes:
-        participants: The participants that the request names.
+        participants: The participants that the request names, and any others in which it may have run.
         attempts: The attempts in order. The last is a commit, or follows all that have left a record.
         doubts: Why the records may be incomplete, each with the operator's next step.
     """
