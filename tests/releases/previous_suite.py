@@ -29,7 +29,11 @@ NOT_PUBLIC: Final = {
 DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py")
 """Helpers that implement a private interface, and therefore come from this release."""
 
-EXCLUDED: Final[dict[str, tuple[str, ...]]] = {}
+EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
+    "it expects the error to end before the advice on seconds": (
+        "tests/testing/test_exactly_once_page.py::test_txid_for_refuses_invalid_arguments[wrong4-",
+    ),
+}
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
 

@@ -53,10 +53,8 @@ def test_txid_for_depends_on_key_time_and_attempt() -> None:
         ((17, EARLY), "key must be .*, got 17"),
         (("a", EARLY + 0.5), "milliseconds, got 100000000000.5"),
         (("a", 1 << 48), "milliseconds, got 281474976710656"),
-        (
-            ("a", 1_750_000_000),
-            "milliseconds, got 1750000000. If this is in seconds",
-        ),  # seconds: the nodes would soon forget such a txid
+        # The nodes would soon forget a txid whose time is in seconds.
+        (("a", 1_750_000_000), "milliseconds, got 1750000000. If this is in seconds"),
         (("a", EARLY, -1), "non-negative integer, got -1"),
         (("a", EARLY, True), "non-negative integer, got True"),
     ],
