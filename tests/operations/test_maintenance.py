@@ -81,7 +81,8 @@ def test_steps_before_database_upgrade_finish_prepared_branches(grown: Hosts) ->
 
 def test_installing_release_keeps_previous_environment(tmp_path: Path) -> None:
     """``python3`` is a stub, because a real installation needs the network."""
-    (_, block), link = blocks("upgrade.md", "Install a release on a host")[0], tmp_path / "raftcoord"
+    [block] = re.findall(r"mkdir /opt/[^`]+", section("upgrade.md", "Upgrade a cluster"))
+    link = tmp_path / "raftcoord"
     stub = tmp_path / "python3"
     stub.write_text('#!/bin/sh\nmkdir "$3/bin" && echo "#!/bin/sh" >"$3/bin/pip" && chmod +x "$3/bin/pip"\n')
     stub.chmod(0o755)

@@ -22,6 +22,8 @@ from tests.support.until import until
 
 pytestmark = pytest.mark.nightly
 
+INVITED = {"/etc/raftcoord/cluster.yaml": "/var/lib/raftcoord"}
+
 
 class Reader:
     """Follows the manual."""
@@ -108,7 +110,7 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
             for heading in ("Add two nodes", "Connect the application", "Replace the local node"):
                 reader.follow("grow.md", heading)
             reader.done("grow")
-            reader.follow("run.md", "Where to run commands")
+            reader.follow("run.md", "Where to run commands", **INVITED)
             check_metrics(hosts)
 
             reader.drain("host1")
@@ -120,7 +122,7 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
             commits = hosts.commits()
             reader.drain("host1")  # a killed worker's mail would wait for its lease
             reader.destroy("host1")
-            reader.follow("members.md", "Replace a host")
+            reader.follow("repair.md", "Replace an invited host")
             reader.done("replace host1")
             assert not re.search(r"\bn[14]\b", hosts.call(hosts.directory("host2"), "status").stdout)
 
@@ -131,7 +133,7 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
             until(lambda: "expire" not in hosts.call(reader.admin, "status").stdout, "the node has reloaded")
             reader.done("renew and revoke")
 
-            reader.follow("backup.md", "Back up")
+            reader.follow("backup.md", "Back up", **INVITED)
             ledger = shutil.copy(hosts.directory("host2") / "ledger", tmp_path)
             reader.done("back up")
             hosts.orders += reader.buyers.finish()
@@ -140,7 +142,7 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
         for host in HOSTS:
             reader.destroy(host)
         shutil.copy(ledger, tmp_path / "host1")
-        reader.follow("backup.md", "Restore a backup", **{" -y": " -y --ahead 0"})
+        reader.follow("repair.md", "Restore invited nodes", **{" -y": " -y --ahead 0"})
         reader.restart_web("host2")
         with closing(Buyers(reader.webs["host2"][1], 1, 0.2)) as reader.buyers:
             for heading in ("Add two nodes", "Replace the local node"):
