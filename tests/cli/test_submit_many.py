@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftcoord import TxId
-from raftcoord.rpc.codes import OVERLOADED, RpcError
+from raftcoord.rpc.codes import BAD_REQUEST, OVERLOADED, RpcError
 from raftcoord_cli.main import main
 from tests.cli.sample_input import CONFIG, PAY
 from tests.client.scripted_node import ScriptedNode, aborted, committed
@@ -132,3 +132,18 @@ def test_progress_bar_appears_only_on_terminal(tmp_path: Path, node: ScriptedNod
     assert done.returncode == 0
     assert "2/2" in shown
     assert "2 of 2 committed, in " in shown
+
+
+@pytest.mark.parametrize("later_ms", [-1, 0, 1])
+def test_repeat_is_advised_only_for_keys_newer_than_forgotten_ones(
+    tmp_path: Path, node: ScriptedNode, later_ms: int
+) -> None:
+    answers = {"wait": RpcError(OVERLOADED, "too much"), "old": RpcError(BAD_REQUEST, "too old", {"forgotten": True})}
+    node.answers["submit"] = lambda method, params: answers[params[1]["bank-a"]]
+    lines = [
+        json.dumps({"key": key, "created_ms": 1_700_000_000_000 + offset_ms, "branches": {"bank-a": key}})
+        for key, offset_ms in (("wait", later_ms), ("old", 0))
+    ]
+    result = submit(tmp_path, node, *lines, options=("--timeout", "0.2"))
+    assert "1 unfinished, 1 forgotten" in result.stdout
+    assert ("run the same command again" in result.stdout) == (later_ms > 0)
