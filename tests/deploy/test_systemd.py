@@ -14,7 +14,7 @@ import pytest
 
 from raftcoord import COMMIT, Client, TxId
 from raftcoord.processes.local_cluster import write_local_config
-from tests.deploy.files import UNITS
+from tests.deploy.files import UNITS, unit_settings
 
 INSTALLED = re.compile(r"/opt/\S+/bin(?=/)")
 EXPOSURE_MAX = 15
@@ -47,6 +47,11 @@ def test_unit_passes_systemd_verify(unit: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     unit.write_text(unit.read_text().replace("NoNewPrivileges=yes", "NoNewPrivilege=yes"))
     assert "NoNewPrivilege" in analyze("verify", "--man=no", str(unit)).stderr
+
+
+def test_unit_lets_libpq_search_its_home(unit: Path) -> None:
+    """With "yes", the search for a client certificate is denied, and libpq does not use TLS."""
+    assert unit_settings(unit, "ProtectHome") == ["tmpfs"]
 
 
 def test_unit_exposure_score_is_low(unit: Path) -> None:

@@ -58,7 +58,7 @@ class Machines:
         self._running: list[subprocess.Popen[str]] = []
         self._open = contextlib.ExitStack()
 
-    def _namespace(self, name: str) -> str:
+    def namespace(self, name: str) -> str:
         return f"rc{os.getpid()}-{name}"
 
     def __enter__(self) -> Self:
@@ -67,7 +67,7 @@ class Machines:
             _ip("-n", self._switch, "link", "add", "switch", "type", "bridge")
             _ip("-n", self._switch, "link", "set", "switch", "up")
             for name, address in self.addresses.items():
-                namespace = self._namespace(name)
+                namespace = self.namespace(name)
                 self._add_namespace(made, namespace)
                 _ip("-n", self._switch, "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", namespace)
                 _ip("-n", self._switch, "link", "set", name, "master", "switch", "up")
@@ -94,7 +94,7 @@ class Machines:
     def run(self, name: str, command: Sequence[str], output: IO[Any] | int, **more: Any) -> subprocess.Popen[str]:
         """Start ``command`` on the machine ``name``."""
         process = subprocess.Popen(
-            ["ip", "netns", "exec", self._namespace(name), *command],
+            ["ip", "netns", "exec", self.namespace(name), *command],
             stdin=subprocess.PIPE,
             stdout=output,
             stderr=subprocess.STDOUT if output is not subprocess.PIPE else None,
@@ -106,12 +106,12 @@ class Machines:
 
     def call(self, name: str, *command: str) -> str:
         """Run ``command`` on the machine ``name``, and return its output."""
-        return _ip("netns", "exec", self._namespace(name), *command)
+        return _ip("netns", "exec", self.namespace(name), *command)
 
     @contextlib.contextmanager
     def inside(self, name: str) -> Iterator[None]:
         """Put the sockets, threads and processes that this thread creates during the block on a machine."""
-        with Path("/proc/thread-self/ns/net").open() as before, Path("/run/netns", self._namespace(name)).open() as to:
+        with Path("/proc/thread-self/ns/net").open() as before, Path("/run/netns", self.namespace(name)).open() as to:
             _enter_namespace(to)
             try:
                 yield
@@ -148,7 +148,7 @@ class Machines:
     def destroy(self, name: str) -> None:
         """Unplug the machine and kill all its processes, including background processes."""
         self.unplug(name)
-        while pids := _ip("netns", "pids", self._namespace(name)).split():
+        while pids := _ip("netns", "pids", self.namespace(name)).split():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGKILL)
@@ -159,7 +159,7 @@ class Machines:
 
     def move(self, name: str, address: str) -> None:
         """Change the machine's IP address."""
-        namespace = self._namespace(name)
+        namespace = self.namespace(name)
         _ip("-n", namespace, "address", "flush", "dev", "eth0")
         _ip("-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
         self.addresses[name] = address

@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-import os
-import re
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from contextlib import contextmanager
 from pathlib import Path
 
-import psycopg
 import pytest
 
-from raftcoord.tools.database_servers import DatabaseServer
-from tests.deploy.sandbox import skip_without
-from tests.networks.empty_hosts import EmptyHosts
-from tests.networks.machines import Machines, skip_without_machines
-from tests.operations.manual import section
+from tests.networks.deployment import AS_CALLER, Reader, empty_deployment
+from tests.releases import sources
 from tests.support.pages import block
 from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
-AS_CALLER = "RAFTCOORD_URL=raftcoord://host1,host2,host3 RAFTCOORD_CREDENTIALS=certs/client.payments.pem"
 TRAFFIC = """
 import select, sys, raftcoord
 
@@ -34,90 +26,36 @@ with raftcoord.Client.from_env() as client:
 """
 
 
-class Reader:
-    """Follows the page. A block's fence names the file to save, or the hosts that run its commands."""
-
-    def __init__(self, machines: Machines, server: DatabaseServer, directory: Path) -> None:
-        self.machines = machines
-        self.hosts = EmptyHosts(machines, directory)
-        self._server = server
-
-    def follow(self, heading: str) -> str:
-        output = ""
-        text = section("deploy-participants.md", heading).replace("db:5432", f"db:{self._server.port}")
-        for places, body in re.findall(r"^```\w+ (.*?)\n(.*?)^```", text, re.M | re.S):
-            if "." in places:
-                (self.hosts.home("admin") / places).write_text(body)
-                continue
-            for host in places.split():
-                own = body if host == "admin" else body.replace("n1", f"n{host[-1]}")
-                output += self.run(host, *own.splitlines())
-        return output
-
-    def run(self, host: str, *lines: str) -> str:
-        outputs = []
-        for line in lines:
-            print(f"{host}$ {line}")
-            if line in ("raftcoord status", "raftcoord doctor"):  # a reader types more slowly than processes connect
-                outputs.append(until(partial(self.hosts.run, host, line), f"{line} succeeds", 120))
-            else:
-                outputs.append(self.hosts.run(host, line))
-            print(outputs[-1], end="")
-        return "".join(outputs)
-
-    def balances(self) -> list[int]:
-        found = []
-        for name in ("alice", "bob"):
-            with self.machines.inside("db"), psycopg.connect(self._server.url(name)) as connection:
-                found += [cents for (cents,) in connection.execute("SELECT cents FROM account")]
-        return found
-
-    @contextmanager
-    def under_traffic(self) -> Iterator[None]:
-        """Move a cent back and forth during the block, without retries, and assert that every transfer commits."""
-        (self.hosts.home("admin") / "traffic.py").write_text(TRAFFIC)
-        caller = self.hosts.start("admin", f"{AS_CALLER} python traffic.py")
-        assert caller.stdout is not None
-        assert caller.stdout.readline() == "COMMITTED\n"
-        yield
-        states = caller.communicate("stop", timeout=180)[0].splitlines()
-        assert set(states) == {"COMMITTED"}
-        print(f"-- all {len(states)} concurrent transfers committed")
+@contextmanager
+def under_traffic(reader: Reader) -> Iterator[None]:
+    """Move a cent back and forth during the block, without retries, and assert that every transfer commits."""
+    (reader.hosts.home("admin") / "traffic.py").write_text(TRAFFIC)
+    caller = reader.hosts.start("admin", f"{AS_CALLER} python traffic.py")
+    assert caller.stdout is not None
+    assert caller.stdout.readline() == "COMMITTED\n"
+    yield
+    states = caller.communicate("stop", timeout=180)[0].splitlines()
+    assert set(states) == {"COMMITTED"}
+    print(f"-- all {len(states)} concurrent transfers committed")
 
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
-    skip_without_machines(["ip"])
-    skip_without("bwrap", "curl", "setpriv", "systemd-analyze", "useradd")
-    with ExitStack() as stack:
-        stack.callback(os.umask, os.umask(0o022))
-        machines = stack.enter_context(Machines(["host1", "host2", "host3", "admin", "db"]))
-        for name in machines.addresses:
-            stack.callback(machines.destroy, name)
-        with machines.inside("db"):
-            server = DatabaseServer("postgresql", settings={"listen_addresses": "*", "max_prepared_transactions": "0"})
-            stack.callback(server.stop)
-            with next(server.directory.rglob("pg_hba.conf")).open("a") as rules:
-                rules.write("host sameuser all samenet scram-sha-256\n")
-            server.start()
-            with psycopg.connect(server.url(), autocommit=True) as connection:
-                for name in ("alice", "bob"):
-                    connection.execute(f"CREATE USER {name} PASSWORD 'PASSWORD'")
-                    connection.execute(f"CREATE DATABASE {name} OWNER {name}")
-        yield Reader(machines, server, tmp_path)
+    with empty_deployment(tmp_path) as made:
+        yield made
 
 
 def add_field(reader: Reader) -> None:
     program = block("python bank.py").replace("cents: int\n", 'cents: int\n    note: str = ""\n')
     for host in ("host1", "host2"):
         (reader.hosts.home(host) / "bank.py").write_text(program)
-    with reader.under_traffic():
+    with under_traffic(reader):
         reader.follow("Deploy a new version")
     reader.run("admin", """sed -i 's/: 300/: 300, "note": "rent"/' pay.py""")
 
 
 def rename_bob(reader: Reader) -> None:
-    with reader.under_traffic():
+    with under_traffic(reader):
         reader.run(
             "admin",
             "raftcoord certs issue participant:robert",
@@ -136,11 +74,7 @@ def rename_bob(reader: Reader) -> None:
 
 
 def test_participants_are_deployed_changed_and_retired(reader: Reader) -> None:
-    reader.follow("Create the certificates")
-    assert "leader" in reader.follow("Start the nodes")
-    reader.follow("Start the participants")
-    assert "COMMITTED" in reader.follow("Submit a transaction")
-    assert reader.balances() == [700, 1300]
+    reader.deploy()
 
     add_field(reader)
     assert "COMMITTED" in reader.run("admin", f"{AS_CALLER} python pay.py")
@@ -154,3 +88,8 @@ def test_participants_are_deployed_changed_and_retired(reader: Reader) -> None:
     print("-- host1 is destroyed")
     assert "COMMITTED" in reader.run("admin", f"{AS_CALLER} python pay.py")
     until(lambda: reader.balances() == [100, 1900], "both accounts have applied the payment")
+
+
+def test_previous_releases_page_still_creates_cluster(reader: Reader, tmp_path: Path) -> None:
+    page = sources.unpack(sources.LATEST, tmp_path, "docs") / "docs/operations/deploy-participants.md"
+    assert "leader" in reader.type(page.read_text().partition("## Start the participants")[0])
