@@ -46,7 +46,8 @@ def test_recover_on_empty_host_names_the_other_hosts(host2: Config, has_booted: 
         NodeDb.open(host2.node("n2").data_dir, cluster_name="demo", node="n2").close()
     done = run(host2, "recover", "-y")
     assert done.exit_code == 2
-    assert "(n1 on 127.0.0.1, n3 on 127.0.0.3). Restore a backup only if none has" in done.stderr
+    assert "(candidates: n1 on 127.0.0.1, n3 on 127.0.0.3). Restore a backup only if none has" in done.stderr
+    assert "`restore --check FILE`" in done.stderr
 
 
 def test_restore_warns_before_confirmation_and_keeps_its_default(host2: Config, backup: str) -> None:
@@ -57,6 +58,10 @@ def test_restore_warns_before_confirmation_and_keeps_its_default(host2: Config, 
     done = run(host2, "restore", backup, "-y")
     assert f"move {host2.node('n1').data_dir} from this host to 127.0.0.1" in done.stdout
     assert host2.node("n1").data_dir.exists()
+
+
+def test_config_hint_does_not_apply_to_other_machines(host2: Config, backup: str) -> None:
+    assert "the suggested commands on this machine" in run(host2, "restore", backup, "--node", "n2", "-y").stderr
 
 
 def test_recover_warns_about_data_from_another_host(host2: Config) -> None:
@@ -78,3 +83,4 @@ def test_next_steps_start_each_service_on_its_host(host2: Config, backup: str) -
 def test_status_of_stopped_cluster_names_recover_before_restore(host2: Config) -> None:
     text = run(host2, "status").stdout
     assert text.index("raftcoord recover") < text.index("raftcoord restore")
+    assert "with copies of all remaining data directories" in " ".join(text.split())
