@@ -101,10 +101,10 @@ def test_docstring_example_runs(
     monkeypatch.chdir(cluster.config.path.parent)
     monkeypatch.setenv("RAFTCOORD_CONFIG", "cluster.yaml")
     cluster.reset()
-    order = SimpleNamespace(id=1, created_ms=TxId.new().ms)
+    payment = SimpleNamespace(id=1, requested_ms=TxId.new().ms)
     with closing(sqlite3.connect(directory / "shop")) as shop, closing(sqlite3.connect(directory / "billing")) as other:
         buy = partial(async_buy if name.startswith("Async") else sync_buy, shop)
-        names = run_example(name, cluster, shop=shop, billing=other, order=order, buy=buy)
+        names = run_example(name, cluster, shop=shop, billing=other, payment=payment, buy=buy)
     assert all(names[each].committed for each in ("outcome", "result") if each in names)
 
 
