@@ -1,4 +1,4 @@
-"""The programs in docs/reference/submit-recipes.md sell the last seat once, despite duplicates and aborts."""
+"""The recipes from the manual of release 0.9.0 still sell the last seat once, despite duplicates and aborts."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ from raftcoord.participants.database import VoteNo
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.processes.local_cluster import LocalCluster, find_free_ports, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.support.pages import program
-from tests.support.paths import ROOT
+from tests.releases.recipes import pasted_program
 from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 
-HTTP = program("submit over http")
-PARTICIPANTS = program("gateway participants")
-create_order = program("gateway")["create_order"]
+HTTP = pasted_program("submit over http")
+PARTICIPANTS = pasted_program("gateway participants")
+create_order = pasted_program("gateway")["create_order"]
 CREATED_MS = wall_ms()
 
 
@@ -122,8 +121,7 @@ def txid(key: str, attempt: int) -> str:
 def test_http_txids_match_the_clients() -> None:
     for attempt in range(50):
         assert HTTP["txid_for"]("pay Zoë", CREATED_MS, attempt) == txid("pay Zoë", attempt)
-    page = (ROOT / "docs/reference/submit-recipes.md").read_text(encoding="utf-8")
-    assert str(txid_for("pay order-4711", 1800000000000, 1)) in page
+    assert str(txid_for("pay order-4711", 1800000000000, 1)) == "01a3185c500078d0b0cbd5c471f0d3e7"
 
 
 def test_http_duplicates_get_the_seat_that_an_aborted_attempt_reserved(shop: Shop) -> None:
