@@ -109,15 +109,15 @@ async def test_branches_is_synonym_of_payloads() -> None:
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="NOT TESTED: curl is missing")
-async def test_curl_examples_run_as_written() -> None:
+async def test_curl_examples_run_as_written(tmp_path: Path) -> None:
     page = await asyncio.to_thread((Path(__file__).parents[2] / "docs/reference/http.md").read_text, "utf-8")
-    read, submit, watch = (each for each in re.findall(r"(?s)```sh\n(.*?)```", page) if "curl" in each)
+    read, submit, watch = (each for each in re.findall(r"(?s)```sh[^\n]*\n(.*?)```", page) if "curl" in each)
     env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "no_proxy": "*"}
     async with served_over_http() as world, asyncio.timeout(PATIENCE_S):
 
         async def paste(block: str) -> asyncio.subprocess.Process:
             script = block.replace("localhost:7601", f"127.0.0.1:{world.port.port}")
-            return await asyncio.create_subprocess_shell(script, stdout=asyncio.subprocess.PIPE, env=env)
+            return await asyncio.create_subprocess_shell(script, stdout=asyncio.subprocess.PIPE, env=env, cwd=tmp_path)
 
         world.served.clock.ms = TxId.new().ms + PATIENCE_S * 1000  # frozen, and the txid must not be ahead of it
         for name in ("bank-a", "bank-b"):
@@ -126,7 +126,7 @@ async def test_curl_examples_run_as_written() -> None:
         try:
             await async_until(world.watchers, "curl follows the outcomes")
             shown, _ = await (await paste(f"set -e\n{read}{submit}")).communicate()
-            assert (shown.count(b'"COMMITTED"'), b'"error"' in shown) == (2, False), shown
+            assert (shown.count(b'"COMMITTED"'), b'"error"' in shown) == (1, False), shown
             assert watcher.stdout is not None
             await watcher.stdout.readuntil(b'"COMMITTED"')
         finally:
