@@ -58,6 +58,7 @@ def _replace_nulls(body: dict[str, Any]) -> None:
 
 @schemathesis.hook
 def before_call(context: Any, case: Any, kwargs: Any) -> None:
+    _once_each(case.body)  # first, because it can make the request valid
     is_valid = case.meta.generation.mode.is_positive
     if case.operation.path in ("/v1/submit", "/v1/saga") and isinstance(case.body, dict):
         if is_valid:
@@ -67,7 +68,6 @@ def before_call(context: Any, case: Any, kwargs: Any) -> None:
     if is_valid and isinstance(case.body, dict):
         case.body.update(_limit_integers(case.body))
     _bounded(case.operation.path, case.body)
-    _once_each(case.body)
     if case.operation.path in ("/v1/finish", "/v1/take_back") and is_valid:
         case.body["participants"] = []  # none is connected, and the correct 503 would count as a failure
     _bounded(case.operation.path, case.query)
