@@ -344,8 +344,9 @@ async def test_every_operation_is_served_and_described() -> None:
             about = described[f"/v1/{operation.name}"]
             assert ("get" in about) is operation.reads
             body = about["post"]["requestBody"]["content"]["application/json"]["schema"]
-            assert list(body["properties"]) == list(operation.names)
-            answer = await world.post(operation.name)
+            key_names = ["key", "created_ms", "attempts"] if operation.name in ("submit", "saga") else []
+            assert list(body["properties"]) == [*operation.names, *key_names]
+            answer = await world.post(operation.name, **({"txid": str(new_txid())} if key_names else {}))
             if body["required"]:
                 assert answer.status_code == 400
                 assert answer.json()["message"].split(";")[0] == f"{operation.name} needs {', '.join(body['required'])}"
