@@ -35,7 +35,9 @@ _TIMEOUT_SLACK_S: Final = 0.05
 
 
 @dataclass
-class _Order:
+class Order:
+    """A request for seats, and the result that its callers have received."""
+
     name: str
     kind: str
     """The option that identifies or retries the order: "key", "txid", "attempts" or "plain" for none."""
@@ -50,9 +52,11 @@ class _Order:
 class BookingWorkload(Workload):
     """A workload whose orders usually need the last seats of a trip."""
 
+    order_kinds: tuple[str, ...] = ("key", "key", "key", "txid", "attempts", "plain")
+
     def start(self) -> None:
         """Start the clients, and check each commit."""
-        self._orders: dict[str, _Order] = {}
+        self._orders: dict[str, Order] = {}
         self._numbers = count(1)
         self._invariants.on_decided = self._check_decision
         super().start()
@@ -68,7 +72,7 @@ class BookingWorkload(Workload):
                     process.spawn(self._track_in_flight(self._report_errors(self._place(order, rng))), "order")
             await asyncio.sleep(rng.expovariate(1 / self._gap_s))
 
-    def _draw_order(self, trip: str, has_competitor: bool, rng: random.Random) -> _Order:
+    def _draw_order(self, trip: str, has_competitor: bool, rng: random.Random) -> Order:
         name = f"order-{next(self._numbers)}"
         seats = rng.choice((1, SEATS, SEATS, SEATS))
         participants = rng.sample(self._world.banks, rng.choice((2, 3)))
@@ -77,7 +81,7 @@ class BookingWorkload(Workload):
         if is_too_large:
             payloads[rng.choice(participants)]["amount"] = -SEATS - 1
 
-        kind = rng.choice(("key", "key", "key", "txid", "attempts", "plain"))
+        kind = rng.choice(self.order_kinds)
         options: dict[str, Any] = {}
         if kind == "key":
             options.update(key=name, created_ms=self._world.now_ms, attempts=rng.choice((1, 3)))
@@ -89,10 +93,10 @@ class BookingWorkload(Workload):
             options.update(locks=[trip])
             for each in rng.sample(participants, rng.randrange(3)):
                 payloads[each]["token"] = {"$lock": "token"}
-        self._orders[name] = _Order(name, kind, payloads, options, has_competitor or is_too_large)
+        self._orders[name] = Order(name, kind, payloads, options, has_competitor or is_too_large)
         return self._orders[name]
 
-    async def _place(self, order: _Order, rng: random.Random) -> None:
+    async def _place(self, order: Order, rng: random.Random) -> None:
         if order.kind in ("attempts", "plain"):  # a repeat would be another order
             await self._run_caller(order, rng)
             return
@@ -101,7 +105,7 @@ class BookingWorkload(Workload):
         while order.outcome is None and not order.is_forgotten:
             await self._run_caller(order, rng)
 
-    async def _run_caller(self, order: _Order, rng: random.Random) -> None:
+    async def _run_caller(self, order: Order, rng: random.Random) -> None:
         """Start a process that sends the order, and wait until it has finished or is killed."""
         await asyncio.sleep(rng.random() * rng.choice((0.005, 0.5)))
         world = self._world
@@ -116,15 +120,14 @@ class BookingWorkload(Workload):
             self._count("caller killed")
         world.kill(name)
 
-    async def _call(self, name: str, client: AsyncClient, order: _Order, rng: random.Random) -> None:
+    async def _call(self, name: str, client: AsyncClient, order: Order, rng: random.Random) -> None:
         world = self._world
         timeout = max(_TIMEOUTS_S) if self._stopped else rng.choice(_TIMEOUTS_S)
         wait = rng.choice(("decided", "completed"))
-        submit: Any = client.saga if self.sagas else client.submit
         deadline = world.loop.now + timeout
         world.log(name, f"submits {order.name} with {order.options}, wait {wait}, timeout {timeout}")
         try:
-            outcome = await submit(order.payloads, timeout=timeout, wait=wait, **order.options)
+            outcome = await self._send_order(client, order, timeout, wait, rng)
         except (Unavailable, Overloaded, InDoubt, ForgottenTxid, FutureTxid) as error:
             world.log(name, f"receives: {error!r}")
             self._count(f"{order.kind} {type(error).__name__}")
@@ -137,9 +140,16 @@ class BookingWorkload(Workload):
             self._count("completed in time")
             self._invariants.on_completed(name, outcome.txid, self._list_awaited(order, outcome))
 
+    async def _send_order(
+        self, client: AsyncClient, order: Order, timeout: float, wait: str, rng: random.Random
+    ) -> Outcome:
+        submit: Any = client.saga if self.sagas else client.submit
+        outcome: Outcome = await submit(order.payloads, timeout=timeout, wait=wait, **order.options)
+        return outcome
+
     # -- checks --------------------------------------------------------------------------------------------------------
 
-    def _list_awaited(self, order: _Order, outcome: Outcome) -> list[str]:
+    def _list_awaited(self, order: Order, outcome: Outcome) -> list[str]:
         """Return the participants that ``wait="completed"`` covers.
 
         If a node aborts a txid that a duplicate runs at another node, the decision omits the participants that only the
@@ -161,7 +171,7 @@ class BookingWorkload(Workload):
             )
             order.committed = txid
 
-    def _check_outcome(self, name: str, order: _Order, outcome: Outcome) -> None:
+    def _check_outcome(self, name: str, order: Order, outcome: Outcome) -> None:
         invariants = self._invariants
         txid = outcome.txid
         invariants.on_answer(name, txid, outcome.state, outcome.term, outcome.index)
