@@ -122,3 +122,17 @@ async def test_refused_client_counts_towards_connection_limit(monkeypatch: pytes
                 assert (await exchange(world, other, head_of_size(100)))[0] == 200
             with pytest.raises(ConnectionError):
                 await asyncio.to_thread(refused.sendall, b"x" * LARGE)
+
+
+async def test_connection_limit_closes_the_longest_idle_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 3)  # ``exchange`` uses one itself
+    async with served_over_http() as world:
+        with connected(world) as busy, connected(world) as slow:
+            for each in (slow, busy):
+                assert (await exchange(world, each, head_of_size(100)))[0] == 200
+            slow.sendall(b"GET /")  # an incomplete head does not count as activity
+            await world.http.get("/livez")
+            with connected(world) as new:
+                for each in (new, busy):
+                    assert (await exchange(world, each, head_of_size(100)))[0] == 200
+                assert await asyncio.to_thread(slow.recv, 1) == b""
