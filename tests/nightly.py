@@ -45,7 +45,7 @@ SERVICE_STORIES: Final = "tests.services.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
-    "--nodes 3": 0.14,
+    "--nodes 3": 0.11,
     "--nodes 5": 0.12,
     "--settings raftcoord.tools.sim.sagas:settings": 0.06,
     "--settings raftcoord.tools.sim.over_http:settings": 0.08,
@@ -60,6 +60,7 @@ HUNTS: Final = {
     "--settings raftcoord.tools.sim.bookings:settings": 0.05,
     "--settings raftcoord.tools.sim.bookings:sagas": 0.03,
     "--settings raftcoord.tools.sim.bookings:failovers": 0.03,
+    "--settings raftcoord.tools.sim.bookings:http": 0.03,
 }
 """Options of `raftcoord sim run`, each with its share of the time."""
 
