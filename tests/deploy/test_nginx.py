@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import ssl
 import subprocess
 import threading
@@ -161,6 +162,20 @@ def test_post_is_not_resent_on_a_new_or_reused_connection(tls: bool, tmp_path: P
         statuses = [http.post("/v1/submit", json=number).status_code for number in range(4)]
     assert bodies == [b"0", b"1", b"2", b"3"]
     assert statuses == [502, 200, 502, 503]
+
+
+def test_frozen_node_gets_no_request_while_it_holds_one(tmp_path: Path) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as frozen,
+        failing_server([200] * 6) as (port, _),
+        running_nginx(tmp_path, [frozen.getsockname()[1], port, port], None) as http,
+        socket.create_connection(("127.0.0.1", http.base_url.port or 0)) as first,
+    ):
+        first.sendall(b"POST /v1/submit HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n")
+        frozen.settimeout(30)
+        held, _ = frozen.accept()
+        with held:
+            assert [http.post("/v1/submit", json={}, timeout=10).status_code for _ in range(6)] == [200] * 6
 
 
 def test_server_of_another_authority_receives_no_request(tmp_path: Path) -> None:
