@@ -43,6 +43,7 @@ class ConfigReloader:
             config = Config.load(self._path)
             if config.tls not in (None, self._tls):
                 settings.keyring = load_keyring(config.tls, local_credentials(config))
+                settings.start_expiry_watch()
             settings.endpoints = [NodeAddress(*endpoint) for endpoint in config.endpoints]
             settings.learned.seed(config)
             self._tls, self._seen = config.tls, seen
