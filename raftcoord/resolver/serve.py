@@ -27,6 +27,7 @@ from raftcoord.resolver.sweep import SweepReport
 from raftcoord.resolver.threads import run_resolvers, send_report
 from raftcoord.tls.keyring import require_credentials_file
 from raftcoord.tls.principals import Principal, Role
+from raftcoord.tls.watch import warn_while_idle
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
@@ -50,6 +51,7 @@ def serve(
     daemon.set_up_process()
     with (
         daemon.stop_event() as stop,
+        warn_while_idle(),
         resolving(clusters := load_clusters(config), stop, safety_s=safety_s, metrics=metrics, hands_over=True),
     ):
         for each in clusters:

@@ -52,6 +52,16 @@ def test_one_run_deletes_all_expired_keys_and_leaves_jobs_unchanged(pair: Pair) 
     pair.same(run_worker_without_module, [], result=refused)
 
 
+def clean_unused_database() -> list[Any]:
+    db = open_shop()
+    worker = subprocess.run([*COMMAND, "worker", "--once"], capture_output=True, text=True, check=False)
+    return [worker.returncode, "has no keys" in worker.stderr, db.execute("SELECT name FROM sqlite_master").fetchall()]
+
+
+def test_cleanup_creates_no_tables(pair: Pair) -> None:
+    pair.changed(clean_unused_database, before=[2, False, []], now=[0, True, []])
+
+
 def keeps_most_steps(requests: int) -> bool:
     def buy(tx: Any) -> None:
         @raftcoord.step(name="charge")
