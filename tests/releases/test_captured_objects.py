@@ -4,9 +4,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from tests.participants import seat_participant
 from tests.releases.sources import ROOT, unpack
 
 pytestmark = pytest.mark.real_start
@@ -52,12 +54,41 @@ for kind in raftcoord.Client, raftcoord.AsyncClient:
         show(f"{kind.__name__}.{name}", [getattr(kind, name)])
 """
 
+PARTICIPANT = """
+from raftcoord.participants.database import DatabaseParticipant
+
+class Stock(DatabaseParticipant):
+    def reserve(self, db, payload): pass
+    def confirm(self, db, payload): pass
+    def cancel(self, db, payload): pass
+
+Stock("stock", {url!r}).close()  # so that both releases find existing tables
+stock = Stock("stock", {url!r})
+connection = stock._sessions.get_session().connection
+if hasattr(connection, "salt"):  # these values of PyMySQL differ for each connection
+    connection.salt = connection.server_thread_id = None
+show("participant", stock)
+"""
+
+SINCE_0_9 = """
+from raftcoord.participants.sqlite import SqliteParticipant
+
+show("client", raftcoord.AsyncClient.from_config(config, name="shop"))
+SqliteParticipant("bank.db").close()
+show("accounts", SqliteParticipant("bank.db"))
+""" + PARTICIPANT.format(url="sqlite:///stock.db")
+
 
 @pytest.mark.slow("it compiles another release")
 @pytest.mark.parametrize(
     ("commit", "program"),
-    [("0701c22b", PROGRAM), ("c087821b", PROGRAM + SINCE_0_5), ("ec4f9613", PROGRAM + SINCE_0_5 + SINCE_0_8)],
-    ids=["0.4", "0.5", "0.8"],
+    [
+        ("0701c22b", PROGRAM),
+        ("c087821b", PROGRAM + SINCE_0_5),
+        ("ec4f9613", PROGRAM + SINCE_0_5 + SINCE_0_8),
+        ("d79149e5", PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
+    ],
+    ids=["0.4", "0.5", "0.8", "0.9"],
 )
 def test_captured_hashes_match_release(tmp_path: Path, commit: str, program: str) -> None:
     def hashes(source: Path) -> list[str]:
@@ -65,3 +96,12 @@ def test_captured_hashes_match_release(tmp_path: Path, commit: str, program: str
         return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=120).splitlines()
 
     assert hashes(ROOT) == hashes(unpack(commit, tmp_path))
+
+
+@pytest.mark.slow("it compiles another release")
+def test_captured_mariadb_participant_matches_0_9(
+    tmp_path: Path, mariadb: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(seat_participant.SERVER, mariadb.url("{}"))
+    program = PROGRAM + PARTICIPANT.format(url=seat_participant.url_in(tmp_path))
+    test_captured_hashes_match_release(tmp_path, "d79149e5", program)
