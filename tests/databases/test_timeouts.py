@@ -168,7 +168,7 @@ class TestTheCallersConnections:
             with pytest.raises(Unavailable):
                 tx.enlist(connection, "bank")
             connection.close()
-            assert sockets() <= before
+            until(lambda: sockets() <= before, "the sockets are closed")  # the last dial's thread may still have one
 
     def test_resolver_finishes_timed_out_commit(
         self, impatient: None, config: Config, driver: Made, bank: Bank, other: SqliteBank
