@@ -10,8 +10,21 @@ from __future__ import annotations
 import re
 import sys
 from pathlib import Path
+from urllib.parse import urlsplit, urlunsplit
 
 LINK = re.compile(r"(!?)(\[[^\]]*\])\((?![a-z]+:|#)([^)]+)\)")
+
+
+def web_address(repository: str) -> str:
+    """Return the web address for a git URL. It omits the user, password and query, which may hold an access token."""
+    url = urlsplit(re.sub(r"^git@([^/:]+):/?", r"ssh://\1/", repository))
+    scheme = url.scheme
+    host = url.netloc.rpartition("@")[2]
+    if scheme == "ssh":
+        scheme = "https"
+        host = re.sub(r":\d+$", "", host)  # the web server does not use the SSH port
+    path = url.path.removesuffix("/").removesuffix(".git")
+    return urlunsplit((scheme, host, path, "", ""))
 
 
 def with_absolute_links(readme: str, address: str, version: str) -> str:
@@ -43,4 +56,4 @@ def main(sources: Path, address: str, version: str) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2].removesuffix("/").removesuffix(".git"), sys.argv[3])
+    main(Path(sys.argv[1]), web_address(sys.argv[2]), sys.argv[3])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import subprocess
 import sys
 import tarfile
@@ -21,6 +22,9 @@ from packaging.utils import canonicalize_name
 ROOT = Path(__file__).parents[2]
 SOURCES = (".ci", ".github", "cli", "docs", "raftcoord", "scripts", "tests")
 TOP_FILES = (".gitignore", "LICENSE", "README.md", "cluster.yaml", "pyproject.toml")
+GIT = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
+TOKEN = secrets.token_hex()
+"""A random value, because the source distribution contains this file."""
 
 
 def project() -> dict[str, Any]:
@@ -85,9 +89,8 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A git repository with the files of this checkout, including uncommitted changes."""
     copy = tmp_path_factory.mktemp("sources")
     run("cp", "-R", *SOURCES, *TOP_FILES, copy, cwd=ROOT)
-    git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
     for arguments in (["init"], ["add", "."], ["commit", "--message", "Add the sources"]):
-        run(*git, *arguments, cwd=copy)
+        run(*GIT, *arguments, cwd=copy)
     return copy
 
 
@@ -104,7 +107,7 @@ def tracked(sources: Path, *paths: str) -> set[str]:
 
 
 def test_changelog_describes_this_version() -> None:
-    newest = re.search(r"^## (\d\S*)$", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
+    newest = re.search(r"^## (\d[\w.]*)", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert newest is not None
     assert newest[1] == project()["project"]["version"]
 
@@ -165,3 +168,50 @@ def test_released_readme_links_to_the_repository(tmp_path: Path) -> None:
         tomllib.loads((tmp_path / "pyproject.toml").read_text(encoding="utf-8"))["project"]["urls"]["Repository"]
         == address
     )
+
+
+@pytest.mark.parametrize(
+    ("origin", "host"),
+    [
+        ("https://builder:{}@git.example/team/raftcoord.git", "git.example"),
+        ("https://{}@git.example/team/raftcoord/", "git.example"),
+        ("https://builder@example.org:{}@git.example:8443/team/raftcoord.git", "git.example:8443"),
+        ("https://git.example/team/raftcoord.git?token={}", "git.example"),
+        ("ssh://git@git.example:2222/team/raftcoord.git", "git.example"),
+        ("git@git.example:team/raftcoord.git", "git.example"),
+    ],
+)
+def test_released_links_use_web_address_without_credentials(origin: str, host: str, tmp_path: Path) -> None:
+    run("cp", "README.md", "pyproject.toml", tmp_path, cwd=ROOT)
+    run(sys.executable, "scripts/link_release.py", tmp_path, origin.format(TOKEN), "1.2", cwd=ROOT)
+    for name in ("README.md", "pyproject.toml"):
+        text = (tmp_path / name).read_text(encoding="utf-8")
+        assert text.count(TOKEN) == 0
+        assert f"https://{host}/team/raftcoord/blob/v1.2/" in text
+
+
+@pytest.mark.nightly
+def test_release_script_builds_packages_without_token_of_origin(sources: Path, tmp_path: Path) -> None:
+    """Follows the release steps for a patch release. Needs a package index, but does not connect to the origin."""
+    version = "12.10.1"
+    run(*GIT, "clone", sources, ".", cwd=tmp_path)
+    run(*GIT, "remote", "set-url", "origin", f"https://builder:{TOKEN}@git.example/team/raftcoord.git", cwd=tmp_path)
+    run("sed", "-i", f's/^version = .*/version = "{version}"/', "pyproject.toml", cwd=tmp_path)
+    (tmp_path / "docs" / "CHANGELOG.md").write_text(f"## {version}\n")
+    release = ("env", f"PYTHON={sys.executable}", "scripts/release")
+    with pytest.raises(AssertionError, match="commit them, and run this script again"):
+        run(*release, cwd=tmp_path)
+    run(*GIT, "commit", "--all", "--message", "Set the version", cwd=tmp_path)
+    assert TOKEN not in run(*release, cwd=tmp_path)
+
+    built = tmp_path / "dist"
+    name = f"raftcoord-{version}"
+    checked = run("sha256sum", "--check", "SHA256SUMS", cwd=built).splitlines()
+    files = {line.partition(":")[0] for line in checked}
+    assert files == {f"{name}-py3-none-any.whl", f"{name}.tar.gz", f"{name}.cdx.json"}
+    run("tar", "-xf", f"{name}.tar.gz", cwd=built)
+    with zipfile.ZipFile(built / f"{name}-py3-none-any.whl") as wheel:
+        wheel.extractall(built)
+    assert [path for path in built.rglob("*") if path.is_file() and TOKEN.encode() in path.read_bytes()] == []
+    about = (built / f"{name}.dist-info" / "METADATA").read_text(encoding="utf-8")
+    assert f"https://git.example/team/raftcoord/blob/v{version}/docs/README.md" in about
