@@ -21,14 +21,15 @@ from tests.deploy.control_plane import SHARED
 from tests.deploy.files import CHART, DEPLOY, documented_commands, documented_task
 from tests.deploy.kubernetes import ASSIGNED_USER, BAD_TAG, MISSING_TAG, Kubernetes
 from tests.deploy.sandbox import Site, open_site
+from tests.releases.commits import RELEASE_0_5, RELEASE_0_6
 from tests.releases.sources import unpack
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
-WITH_MANIFESTS = "c087821b"
+WITH_MANIFESTS = RELEASE_0_5
 """Release 0.5.0."""
 
-WITH_FIRST_CHART = "35106629"
+WITH_FIRST_CHART = RELEASE_0_6
 """Release 0.6.0."""
 
 IMAGE = "--set image.repository=registry.example.com/raftcoord"

@@ -11,6 +11,7 @@ import pytest
 
 from tests.databases.banks import PostgreSqlBank
 from tests.differential.related_rows import FILTERED, LOGINS, VIEWS, observe
+from tests.releases.commits import RELEASE_0_7
 from tests.releases.pairs import Pair
 
 pytestmark = pytest.mark.parametrize("is_async", [False, True], ids=["synchronous", "asynchronous"])
@@ -56,7 +57,7 @@ def test_collector_does_not_affect_objects_in_cycles(postgresql: Any, is_async: 
 def test_lock_refreshes_the_unfiltered_rows_that_0_7_refreshed(
     stale: dict[str, dict[str, list[str]]], postgresql: Any, is_async: bool, tmp_path: Path
 ) -> None:
-    earlier = Pair("7180de2a", tmp_path).run(observe, postgresql, is_async, is_earlier=True)
+    earlier = Pair(RELEASE_0_7, tmp_path).run(observe, postgresql, is_async, is_earlier=True)
     for view in VIEWS:
         for story, names in stale[view].items():
             login, _ = story.split("/")

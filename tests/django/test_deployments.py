@@ -19,10 +19,9 @@ from raftcoord import testing
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.pooler import SESSIONS, Pooler
 from tests.django.example import entry
+from tests.releases.commits import RELEASE_0_3
 from tests.releases.sources import ROOT, unpack
 from tests.support.until import until
-
-BEFORE = "6362dbdb"
 
 pytestmark = pytest.mark.slow("it starts Django processes")
 
@@ -55,13 +54,13 @@ def running(source: Path, site: dict[str, Any]) -> Iterator[Callable[[object], A
 
 
 def test_response_stored_by_one_release_is_replayed_by_another(site: dict[str, Any], tmp_path: Path) -> None:
-    with running(unpack(BEFORE, tmp_path), site) as old, running(ROOT, site) as new:
+    with running(unpack(RELEASE_0_3, tmp_path), site) as old, running(ROOT, site) as new:
         for key, first, second in (("before", old, new), ("new", new, old), ("during", old, new)):
             assert (first(key), second(key)) == ([[201, False]], [[201, True]])
 
 
 def test_tenants_do_not_share_responses_across_releases(site: dict[str, Any], tmp_path: Path) -> None:
-    with running(unpack(BEFORE, tmp_path), site) as old, running(ROOT, site) as new:
+    with running(unpack(RELEASE_0_3, tmp_path), site) as old, running(ROOT, site) as new:
         for key, first, second in (("old", old, new), ("new", new, old)):
             assert (first(f"north/{key}"), second(f"south/{key}")) == ([[201, False]], [[422, False]])
             random = f"north/{uuid4()}"

@@ -10,6 +10,7 @@ import pytest
 
 from tests.networks.deployment import AS_CALLER, Reader, empty_deployment
 from tests.releases import sources
+from tests.releases.commits import LATEST
 from tests.support.pages import block
 from tests.support.until import until
 
@@ -91,5 +92,5 @@ def test_participants_are_deployed_changed_and_retired(reader: Reader) -> None:
 
 
 def test_previous_releases_page_still_creates_cluster(reader: Reader, tmp_path: Path) -> None:
-    page = sources.unpack(sources.LATEST, tmp_path, "docs") / "docs/operations/deploy-participants.md"
+    page = sources.unpack(LATEST, tmp_path, "docs") / "docs/operations/deploy-participants.md"
     assert "leader" in reader.type(page.read_text().partition("## Start the participants")[0])

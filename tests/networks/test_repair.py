@@ -18,6 +18,7 @@ from tests.networks.deployment import ACCOUNTS, AS_CALLER, HOSTS, PAGE, Reader, 
 from tests.networks.payer import add_request
 from tests.operations.manual import section
 from tests.releases import sources
+from tests.releases.commits import LATEST
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -204,7 +205,7 @@ def lose_all_disks(reader: Reader) -> None:
 def check_out_previous_release(reader: Reader) -> None:
     links = reader.hosts.directory / "links"
     links.mkdir()
-    shutil.copytree(sources.unpack(sources.LATEST, links, "cli"), reader.hosts.directory / "previous")
+    shutil.copytree(sources.unpack(LATEST, links, "cli"), reader.hosts.directory / "previous")
     for host in reader.members:
         reader.hosts.check_out(host, Path("/hosts/previous"))
 

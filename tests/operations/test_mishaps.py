@@ -11,6 +11,7 @@ import pytest
 from tests.operations.hosts import HOSTS, Hosts, age, with_shop
 from tests.operations.manual import move_under_systemd
 from tests.operations.operator import Operator
+from tests.releases.commits import RELEASE_0_4
 from tests.releases.sources import unpack
 from tests.support.until import until
 
@@ -113,7 +114,7 @@ def test_following_advice_repairs_cluster(grown: Hosts, mishap: Mishap, host: st
 
 @pytest.mark.nightly
 def test_expired_0_4_cluster_works_after_upgrade(tmp_path: Path) -> None:
-    release = unpack("0701c22b", tmp_path, "cli")
+    release = unpack(RELEASE_0_4, tmp_path, "cli")
     with with_shop(tmp_path / "hosts", PYTHONPATH=f"{release}:{release}/cli") as hosts:
         hosts.start_local_node().succeed()
         hosts.grow()

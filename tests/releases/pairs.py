@@ -26,7 +26,8 @@ from typing import Any, Final
 
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
-from tests.releases.sources import LATEST, ROOT, unpack
+from tests.releases.commits import LATEST
+from tests.releases.sources import ROOT, unpack
 from tests.support.paths import program_environment
 
 _RUNNER: Final = """

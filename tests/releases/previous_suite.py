@@ -16,7 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from tests.releases.sources import LATEST, ROOT
+from tests.releases.commits import LATEST
+from tests.releases.sources import ROOT
 
 NOT_PUBLIC: Final = {
     "They test the parts of a node, or private helpers.": "api consensus core fuzz internal node rpc storage tls",

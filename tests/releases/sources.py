@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LATEST = "d79149e5"
-"""The previous release, 0.9.0."""
+MISSING_COMMITS = (
+    "NOT TESTED: the upgrade tests did not run, because the commits of earlier releases are missing. "
+    "Use a git clone instead of an archive. In a shallow clone, run: git fetch --unshallow"
+)
 SHARED: list[Path] = []
 """The directory that all workers of this run share, once conftest.py has set it."""
 
@@ -44,6 +46,6 @@ def _extract(revision: str, name: str, place: Path) -> None:
     try:
         packed = subprocess.run(["git", "-C", ROOT, "archive", revision, name], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"NOT TESTED: the release before is commit {revision}, which is not here: git fetch --unshallow")
+        pytest.skip(MISSING_COMMITS)
     place.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", place], input=packed, check=True)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.participants import seat_participant
+from tests.releases.commits import RELEASE_0_4, RELEASE_0_5, RELEASE_0_8, RELEASE_0_9
 from tests.releases.sources import ROOT, unpack
 
 pytestmark = pytest.mark.real_start
@@ -50,8 +51,9 @@ for kind in raftcoord.Client, raftcoord.AsyncClient:
 
 SINCE_0_8 = """
 for kind in raftcoord.Client, raftcoord.AsyncClient:
-    for name in "submit", "saga", "submit_many":
-        show(f"{kind.__name__}.{name}", [getattr(kind, name)])
+    for name in dir(kind):
+        if not name.startswith("_") and callable(getattr(kind, name)):
+            show(f"{kind.__name__}.{name}.method", [getattr(kind, name)])
 """
 
 PARTICIPANT = """
@@ -83,19 +85,23 @@ show("accounts", SqliteParticipant("bank.db"))
 @pytest.mark.parametrize(
     ("commit", "program"),
     [
-        ("0701c22b", PROGRAM),
-        ("c087821b", PROGRAM + SINCE_0_5),
-        ("ec4f9613", PROGRAM + SINCE_0_5 + SINCE_0_8),
-        ("d79149e5", PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
+        (RELEASE_0_4, PROGRAM),
+        (RELEASE_0_5, PROGRAM + SINCE_0_5),
+        (RELEASE_0_8, PROGRAM + SINCE_0_5 + SINCE_0_8),
+        (RELEASE_0_9, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
     ],
     ids=["0.4", "0.5", "0.8", "0.9"],
 )
 def test_captured_hashes_match_release(tmp_path: Path, commit: str, program: str) -> None:
-    def hashes(source: Path) -> list[str]:
+    def hashes(source: Path) -> dict[str, str]:
         command, env = [sys.executable, "-P", "-c", program], os.environ | {"PYTHONPATH": str(source)}
-        return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=120).splitlines()
+        output = subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=120)
+        return dict(line.split(" ", 1) for line in output.splitlines())
 
-    assert hashes(ROOT) == hashes(unpack(commit, tmp_path))
+    now = hashes(ROOT)
+    before = hashes(unpack(commit, tmp_path))
+    assert before
+    assert {name: now.get(name) for name in before} == before  # this release may have more methods
 
 
 @pytest.mark.slow("it compiles another release")
@@ -104,4 +110,4 @@ def test_captured_mariadb_participant_matches_0_9(
 ) -> None:
     monkeypatch.setenv(seat_participant.SERVER, mariadb.url("{}"))
     program = PROGRAM + PARTICIPANT.format(url=seat_participant.url_in(tmp_path))
-    test_captured_hashes_match_release(tmp_path, "d79149e5", program)
+    test_captured_hashes_match_release(tmp_path, RELEASE_0_9, program)

@@ -15,6 +15,7 @@ from raftcoord import Client
 from raftcoord.api.operations import LOCKS
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.databases.banks import PostgreSqlBank
+from tests.releases.commits import RELEASE_0_6
 from tests.releases.node_of_a_release import FIRST, MODULE, choose
 from tests.releases.sources import ROOT, python_of, unpack
 from tests.services.locking_shop import REPAIRED, Shop, wait_for_resolver
@@ -70,7 +71,7 @@ def test_held_kept_and_awaited_locks_survive_the_upgrade(
         shop.call(tx, "points", lambda _: tokens.extend(map(get_token, ("kept", "held"))))
         assert not any(each.done() for each in waiters)
 
-    old, waiters, tokens = unpack("35106629", tmp_path_factory.mktemp("release")), list[Any](), list[int]()
+    old, waiters, tokens = unpack(RELEASE_0_6, tmp_path_factory.mktemp("release")), list[Any](), list[int]()
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv(FIRST, str(old))
     monkeypatch.setenv("RAFTCOORD_CONFIG", str(tmp_path / "cluster.yaml"))

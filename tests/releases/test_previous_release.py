@@ -17,8 +17,9 @@ from tests.databases.banks import Bank, SqliteBank
 from tests.databases.conftest import pg
 from tests.participants.mongodb import support as mongodb
 from tests.participants.redis.support import running
+from tests.releases.commits import LATEST, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8
 from tests.releases.node_of_a_release import FIRST, MODULE
-from tests.releases.sources import LATEST, ROOT, python_of, unpack
+from tests.releases.sources import ROOT, python_of, unpack
 from tests.support.shell import Shell
 from tests.support.until import until
 
@@ -35,10 +36,6 @@ for command in sys.argv[1:]:
     except SystemExit as error:
         assert not error.code, command
 """
-RELEASE_0_5 = "c087821b"
-RELEASE_0_6 = "35106629"
-RELEASE_0_7 = "7180de2a"
-RELEASE_0_8 = "ec4f9613"
 CALLS = [
     *(f"reserve {name}" for name in ("committed", "aborted", "commits", "aborts")),
     *("confirm committed", "cancel aborted", "confirm commits", "cancel aborts"),

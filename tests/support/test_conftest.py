@@ -98,3 +98,27 @@ def test_summary_counts_nightly_tests_that_did_not_run(
     options = ("-c", str(PYPROJECT), "--rootdir", ".", "-p", "no:cacheprovider", ".")
     result = pytester.runpytest_subprocess(*options, "-n2", "--dist", dist)
     result.stdout.fnmatch_lines(["NOT TESTED: nightly tests (3). scripts/nightly runs them", f"{passed} passed*"])
+
+
+@pytest.mark.slow("it starts pytest")
+@pytest.mark.parametrize("is_brief", [True, False])
+def test_summary_reports_upgrade_tests_without_commits(
+    is_brief: bool, pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    pytester.makeconftest((ROOT / "tests" / "conftest.py").read_text("utf-8"))
+    pytester.makepyfile(
+        f"""
+        import pytest
+        from tests.releases.sources import unpack
+        from tests.support import parts
+
+        @pytest.mark.parametrize("digit", "12")
+        def test_upgrade(digit, tmp_path):
+            parts.is_brief = lambda config: {is_brief}  # only a run of the whole quick part is brief
+            unpack(digit * 40, tmp_path)
+        """
+    )
+    result = pytester.runpytest_subprocess("-c", str(PYPROJECT), "--rootdir", ".", "-p", "no:cacheprovider", ".")
+    result.assert_outcomes(skipped=2)
+    assert sum(line.startswith("NOT TESTED: the upgrade tests did not run") for line in result.outlines[-3:]) == 1

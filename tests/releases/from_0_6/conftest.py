@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.releases.commits import RELEASE_0_6
 from tests.releases.pairs import Pair
 
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Pair:
-    return Pair("35106629", tmp_path)
+    return Pair(RELEASE_0_6, tmp_path)

@@ -9,6 +9,7 @@ import pytest
 
 from tests.deploy.files import CHART
 from tests.deploy.rendering import create_parent, pod_specs, render_chart
+from tests.releases.commits import RELEASE_0_6
 from tests.releases.sources import unpack
 
 INSTALLED = ("persistentvolumeclaims/shop-backups", "persistentvolumeclaims/data-shop-0", "secrets/shop-tls-node-0")
@@ -17,7 +18,7 @@ INSTALLED = ("persistentvolumeclaims/shop-backups", "persistentvolumeclaims/data
 @pytest.fixture
 def charts(tmp_path: Path) -> list[Path]:
     """The released chart and this one."""
-    return [unpack("35106629", tmp_path, "docs") / "docs" / "deploy" / "chart", CHART]
+    return [unpack(RELEASE_0_6, tmp_path, "docs") / "docs" / "deploy" / "chart", CHART]
 
 
 def describe(objects: dict[str, Any]) -> dict[str, Any]:

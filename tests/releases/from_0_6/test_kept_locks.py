@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import testing
+from tests.releases.commits import RELEASE_0_5
 from tests.releases.pairs import Pair
 from tests.services.locking_shop import (
     AS_IN_0_6,
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.slow("each program runs on several releases")
 def test_transaction_acquires_its_kept_lock_again(pair: Pair, postgresql: Any) -> None:
     """The nearest correct shapes run in the same program, and commit on all three releases."""
     now = dict.fromkeys([*REPAIRED, *UNCHANGED], "committed")
-    pair.changed(place_orders, postgresql, postgresql, list(now), before=now | REPAIRED, now=now, as_in="c087821b")
+    pair.changed(place_orders, postgresql, postgresql, list(now), before=now | REPAIRED, now=now, as_in=RELEASE_0_5)
 
 
 def test_impossible_shapes_name_their_remedy_and_repeated_fence_commits(pair: Pair, postgresql: Any) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 import raftcoord
 from raftcoord import testing
+from tests.releases.commits import RELEASE_0_5
 
 if TYPE_CHECKING:
     from tests.releases.pairs import Pair
@@ -57,9 +58,9 @@ async def call_procedures(url: str, shapes: list[list[str]]) -> list[Any]:
 def test_task_follows_fully_read_procedure(pair: Pair, mariadb: Any) -> None:
     shapes = [["asyncmy", kind, "SELECT 1"] for kind in ("Cursor", "SSCursor")]
     pair.changed(
-        call_procedures, mariadb, shapes, before=["LocalProtocolError"] * 2, now=[[1, 9]] * 2, as_in="c087821b"
+        call_procedures, mariadb, shapes, before=["LocalProtocolError"] * 2, now=[[1, 9]] * 2, as_in=RELEASE_0_5
     )
-    pair.same(call_procedures, mariadb, [["aiomysql", "Cursor", "SELECT 1"]], result=[[1, 9]], as_in="c087821b")
+    pair.same(call_procedures, mariadb, [["aiomysql", "Cursor", "SELECT 1"]], result=[[1, 9]], as_in=RELEASE_0_5)
 
 
 @pytest.mark.slow("it starts two programs")

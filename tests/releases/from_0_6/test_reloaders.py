@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftcoord import RaftcoordError, testing
+from tests.releases.commits import RELEASE_0_5
 from tests.support.until import until
 
 if TYPE_CHECKING:
@@ -75,5 +76,5 @@ def find_server(name: str) -> str:
 
 @pytest.mark.slow("it starts five development servers")
 def test_some_process_serves_the_participant(pair: Pair) -> None:
-    pair.changed(find_server, "guarded", before="nobody", now="parent", as_in="c087821b")
+    pair.changed(find_server, "guarded", before="nobody", now="parent", as_in=RELEASE_0_5)
     pair.same(find_server, "unguarded", result="child")

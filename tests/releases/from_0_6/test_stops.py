@@ -13,6 +13,7 @@ from sqlalchemy import create_engine, text
 from raftcoord import Client, limits, testing
 from raftcoord.integrations.sqlalchemy import JoinTicket, Session, attach
 from raftcoord.resolver import resource
+from tests.releases.commits import RELEASE_0_5
 
 if TYPE_CHECKING:
     from tests.releases.pairs import Pair
@@ -49,7 +50,7 @@ def stop(url: str, role: str, is_call_open: bool) -> list[Any]:
     "role", ["service", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("caller", "other"))]
 )
 def test_stop_does_not_wait_for_replacement(pair: Pair, postgresql: Any, role: str) -> None:
-    pair.changed(stop, postgresql, role, False, before=[True, 90], now=[False, 90], as_in="c087821b")
+    pair.changed(stop, postgresql, role, False, before=[True, 90], now=[False, 90], as_in=RELEASE_0_5)
 
 
 @pytest.mark.slow("it starts two programs")

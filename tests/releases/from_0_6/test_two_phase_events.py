@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from raftcoord import Aborted, testing
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
+from tests.releases.commits import RELEASE_0_5
 
 if TYPE_CHECKING:
     from tests.releases.pairs import Pair
@@ -64,6 +65,6 @@ async def listen(orders: str, stock: str, names: list[str]) -> list[list[str]]:
 def test_registered_listeners_fire(pair: Pair, postgresql: Any) -> None:
     names = [f"{each}_twophase" for each in ("begin", "prepare", "commit", "rollback")]
     events = ["begin prepare commit:True", "begin prepare rollback:True", *["begin rollback:False"] * 3]
-    pair.changed(listen, postgresql, postgresql, names, before=[[""] * 5] * 2, now=[events] * 2, as_in="c087821b")
+    pair.changed(listen, postgresql, postgresql, names, before=[[""] * 5] * 2, now=[events] * 2, as_in=RELEASE_0_5)
     events = ["commit after_commit", "commit", *["rollback"] * 3]  # the second transaction aborts after its event
     pair.same(listen, postgresql, postgresql, ["commit", "rollback"], result=[events] * 2)

@@ -19,6 +19,7 @@ import pytest
 from sqlalchemy import create_engine, orm, select, update
 
 import raftcoord
+from tests.releases.commits import RELEASE_0_6
 
 if TYPE_CHECKING:
     from tests.releases.pairs import Pair
@@ -170,7 +171,7 @@ def test_job_has_the_programs_setup_and_nothing_of_earlier_jobs(pair: Pair) -> N
 @pytest.mark.nightly
 def test_jobs_keep_what_worked_in_0_6(pair: Pair, tmp_path: Any) -> None:
     before = NOW | STALE | {"tags": ["earlier job", "startup"]}
-    type(pair)("35106629", tmp_path).changed(run_jobs, before=before, now=NOW)
+    type(pair)(RELEASE_0_6, tmp_path).changed(run_jobs, before=before, now=NOW)
 
 
 async def send_to_aiohttp(serve: Any) -> None:

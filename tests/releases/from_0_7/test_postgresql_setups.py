@@ -15,6 +15,7 @@ from psycopg.types.string import StrDumper
 import raftcoord
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.releases.commits import RELEASE_0_6
 
 if TYPE_CHECKING:
     from tests.releases.pairs import Pair
@@ -116,7 +117,7 @@ def port() -> Iterator[int]:
         server.stop()
 
 
-@pytest.mark.parametrize("as_in", ["", pytest.param("35106629", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("as_in", ["", pytest.param(RELEASE_0_6, marks=pytest.mark.nightly)])
 def test_setups_work_as_in_0_6(pair: Pair, port: int, as_in: str) -> None:
     usual = "250ms read committed"
     now = dict.fromkeys(("usual", "no roles", "no PL/pgSQL"), usual)

@@ -8,11 +8,12 @@ import pytest
 
 from tests.deploy.files import CHART
 from tests.deploy.rendering import create_parent, render_chart
+from tests.releases.commits import RELEASE_0_7
 from tests.releases.sources import unpack
 
 
 def test_parent_can_choose_its_own_names(tmp_path: Path) -> None:
-    released = unpack("7180de2a", tmp_path, "docs") / "docs" / "deploy" / "chart"
+    released = unpack(RELEASE_0_7, tmp_path, "docs") / "docs" / "deploy" / "chart"
     before, now = (create_parent(each, tmp_path) for each in (released, CHART))
     with pytest.raises(AssertionError, match="also names its objects"):
         render_chart("shop", before, "--set=fullnameOverride=web")

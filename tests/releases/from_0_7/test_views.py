@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.releases.commits import RELEASE_0_6
 from tests.releases.from_0_7.view_programs import lock_carts, run_all
 from tests.releases.pairs import Pair
 
@@ -51,4 +52,4 @@ def test_only_wrong_results_change(pair: Pair, postgresql: Any, is_earlier: bool
 
 @pytest.mark.nightly
 def test_lock_refreshes_what_the_login_has_read(pair: Pair) -> None:
-    pair.same(lock_carts, *REFRESHED, result=REFRESHED, as_in="35106629")
+    pair.same(lock_carts, *REFRESHED, result=REFRESHED, as_in=RELEASE_0_6)

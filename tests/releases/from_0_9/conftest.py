@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.releases.commits import RELEASE_0_9
 from tests.releases.pairs import Pair
 
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Pair:
-    return Pair("d79149e5", tmp_path)
+    return Pair(RELEASE_0_9, tmp_path)

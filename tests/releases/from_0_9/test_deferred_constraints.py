@@ -8,6 +8,7 @@ from typing import Any
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 from tests.participants.holds import Holds
+from tests.releases.commits import RELEASE_0_8
 from tests.releases.pairs import Pair
 
 
@@ -18,4 +19,4 @@ def reserve(url: str, holds: list[Any]) -> list[str]:
 
 def test_deferred_violation_is_a_no_vote(pair: Pair, postgresql: DatabaseServer) -> None:
     pair.changed(reserve, postgresql, [["at_commit", 99]], before="raises DatabaseBusy", now=["NO"])
-    pair.same(reserve, postgresql, [["at_once", 99], ["at_commit", 1]], result=["NO", "YES"], as_in="ec4f9613")
+    pair.same(reserve, postgresql, [["at_once", 99], ["at_commit", 1]], result=["NO", "YES"], as_in=RELEASE_0_8)

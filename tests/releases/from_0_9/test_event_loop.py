@@ -12,6 +12,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from raftcoord.fastapi import AsyncClient, AsyncSession, atomic, attach
+from tests.releases.commits import RELEASE_0_8
 from tests.releases.pairs import Pair
 
 
@@ -52,4 +53,4 @@ async def send_two_orders(do_overlap: bool) -> list[int]:
 @pytest.mark.slow("the earlier release waits five seconds for the lock")
 def test_overlapping_orders_on_sqlite_succeed(pair: Pair) -> None:
     pair.changed(send_two_orders, True, before=[200, 503, 1], now=[200, 200, 2])
-    pair.same(send_two_orders, False, result=[200, 200, 2], as_in="ec4f9613")
+    pair.same(send_two_orders, False, result=[200, 200, 2], as_in=RELEASE_0_8)

@@ -12,6 +12,7 @@ from raftcoord import Attempt, limits, testing
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.pooler import SESSIONS, Pooler
+from tests.releases.commits import RELEASE_0_8
 from tests.releases.pairs import Pair
 from tests.steps.seats import Seats
 from tests.support.until import until
@@ -37,5 +38,5 @@ def test_call_does_not_wait_for_its_own_reads(pair: Pair, postgresql: DatabaseSe
     with closing(PostgreSqlBank(postgresql)) as bank, closing(Pooler(postgresql)) as pooler:
         until(pooler.is_ready)
         url = pooler.url(bank.database)
-        pair.changed(book_during_reads, url, SESSIONS, before="raises Unavailable", now=["opera"], as_in="ec4f9613")
-        pair.same(book_during_reads, url, 1, result=["opera"], as_in="ec4f9613")
+        pair.changed(book_during_reads, url, SESSIONS, before="raises Unavailable", now=["opera"], as_in=RELEASE_0_8)
+        pair.same(book_during_reads, url, 1, result=["opera"], as_in=RELEASE_0_8)

@@ -14,6 +14,7 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 
 from raftcoord.flask import Raftcoord
+from tests.releases.commits import RELEASE_0_8
 from tests.releases.pairs import Pair
 
 pytestmark = pytest.mark.slow("it runs programs on several releases")
@@ -97,8 +98,8 @@ def add_fee_and_lock(collects: bool) -> list[int]:
 
 
 def test_collection_during_a_lock_keeps_the_filter(pair: Pair) -> None:
-    pair.changed(add_fee_and_lock, True, before=[51000], now=[1000], as_in="ec4f9613")
-    pair.same(add_fee_and_lock, False, result=[1000], as_in="ec4f9613")
+    pair.changed(add_fee_and_lock, True, before=[51000], now=[1000], as_in=RELEASE_0_8)
+    pair.same(add_fee_and_lock, False, result=[1000], as_in=RELEASE_0_8)
 
 
 def lock_with_options(*names: str) -> list[int]:
@@ -108,7 +109,7 @@ def lock_with_options(*names: str) -> list[int]:
 
 def test_lock_keeps_criteria_unless_it_has_its_own_for_that_class(pair: Pair) -> None:
     pair.changed(lock_with_options, "other relationship", "other class", before=[50950, 50950], now=[950, 950])
-    pair.same(lock_with_options, "none", "same class", result=[950, 50000], as_in="ec4f9613")
+    pair.same(lock_with_options, "none", "same class", result=[950, 50000], as_in=RELEASE_0_8)
 
 
 def lock_twice() -> list[int]:

@@ -14,6 +14,7 @@ from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
+from tests.releases.commits import RELEASE_0_8
 from tests.releases.pairs import Pair
 
 SOLD = [[1, 1], [2, 1]]
@@ -55,4 +56,4 @@ def test_participant_works_in_oracle_mode(pair: Pair, mariadb: DatabaseServer) -
 
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_participant_works_in_the_default_mode(request: pytest.FixtureRequest, pair: Pair, kind: str) -> None:
-    pair.same(sell, request.getfixturevalue(kind), "DEFAULT", result=SOLD, as_in="ec4f9613")
+    pair.same(sell, request.getfixturevalue(kind), "DEFAULT", result=SOLD, as_in=RELEASE_0_8)

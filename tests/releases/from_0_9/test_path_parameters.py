@@ -10,6 +10,7 @@ from fastapi import Depends, FastAPI, Request
 from sqlalchemy import create_engine, orm
 
 from raftcoord.fastapi import Client, Session, adopt, atomic, attach
+from tests.releases.commits import RELEASE_0_8
 from tests.releases.pairs import Pair
 
 HEADER = {
@@ -57,4 +58,4 @@ def test_path_can_contain_key(pair: Pair) -> None:
     expected = [[1, 1, 2], [HEADER | {"schema": SCHEMA}]]
     pair.changed(renew, ["key"], before="raises AssertionError", now=expected)
     other_names = ["request", "response", "user", "content", "tasks", "to_close"]
-    pair.same(renew, other_names, result=expected, as_in="ec4f9613")
+    pair.same(renew, other_names, result=expected, as_in=RELEASE_0_8)
