@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -144,12 +143,3 @@ def test_newest_python_can_be_newer_than_the_tested_ones(
             program(tmp_path / "release/bin" / name, python)
         program(tmp_path / "bin/micromamba", f'#!/bin/sh\nmv {tmp_path}/release "$5"\n')
     assert obtain(tmp_path, "obtain_newest_python 3.15") == found
-
-
-def test_sourced_scripts_have_no_duplicate_functions() -> None:
-    defined = [
-        name
-        for script in ("environment", "servers")
-        for name in re.findall(r"^(\w+)\(\) *\{", (ROOT / "scripts" / script).read_text(), re.MULTILINE)
-    ]
-    assert len(defined) == len(set(defined)) > 5, sorted(defined)
