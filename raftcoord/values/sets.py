@@ -41,7 +41,8 @@ def sort_sets(value: Any, dump: Callable[[Any], Any]) -> Any:
         return value if all(items[key] is each for key, each in value.items()) else items
     if isinstance(value, list | tuple | deque | set | frozenset):
         members = [sort_sets(each, dump) for each in value]
-        if isinstance(value, set | frozenset) and any(map(_hash_varies, value)):
+        is_unordered = type(value).__iter__ in (set.__iter__, frozenset.__iter__)  # a subclass can define an order
+        if is_unordered and any(map(_hash_varies, value)):
             return sorted(members, key=lambda each: ascii(dump(each)))
         return value if all(new is old for new, old in zip(members, value, strict=True)) else members
     return _sort_fields(value, dump)

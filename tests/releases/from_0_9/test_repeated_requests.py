@@ -82,6 +82,11 @@ def digest_varying_sets() -> list[str]:
     return [*digest_sets_of_text(), digest(Struct({Struct(seat) for seat in SEATS}))]
 
 
+class DescendingSet(frozenset[str]):
+    def __iter__(self) -> Any:
+        return iter(sorted(super().__iter__(), reverse=True))
+
+
 def digest_stable_sets() -> list[str]:
     values = [
         *({kind(number) for number in NUMBERS} for kind in (int, float, Decimal, timedelta)),
@@ -98,7 +103,7 @@ def digest_stable_sets() -> list[str]:
         Model(value={pydantic.HttpUrl(f"https://h{number}.example/") for number in NUMBERS}),
         *(Model(value={kind(number) for number in NUMBERS}) for kind in (IPv4Network, IPv4Interface)),
     ]
-    return [digest(each) for each in (*models, *records, *addresses, Defaults())]
+    return [digest(each) for each in (*models, *records, *addresses, Defaults(), Struct(DescendingSet("abc")))]
 
 
 def derive_txid(is_from_driver: bool) -> str:
