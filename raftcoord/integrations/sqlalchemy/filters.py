@@ -12,14 +12,23 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from operator import eq
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from sqlalchemy import ClauseList, ColumnClause, ColumnElement, ScalarSelect, Select, Table, inspect, orm
 from sqlalchemy.exc import NoReferenceError
 from sqlalchemy.sql.selectable import SelectStatementGrouping
 
-restored_criteria: WeakKeyDictionary[Any, list[Any]] = WeakKeyDictionary()
-"""The options that a lock has put back, keyed by state. They filter later loads, but do not decide what is reloaded."""
+
+class RestoredCriteria(orm.LoaderCriteriaOption):
+    """A copy of an option that a lock has put back. It filters later loads, but ``find_filters`` ignores it.
+
+    A later lock or retry would otherwise treat it as a collection's whole filter, and lose a narrower one.
+    """
+
+    _traverse_internals = orm.LoaderCriteriaOption._traverse_internals  # for the statement cache
+
+    def __init__(self, original: orm.LoaderCriteriaOption) -> None:
+        for name in orm.LoaderCriteriaOption.__slots__:
+            setattr(self, name, getattr(original, name))
 
 
 def find_filters(source: Any, *, checks_joins: bool = False) -> set[Any]:
@@ -31,8 +40,7 @@ def find_filters(source: Any, *, checks_joins: bool = False) -> set[Any]:
     """
     is_state = isinstance(source, orm.InstanceState)
     options = source.load_options if is_state else getattr(source, "_with_options", ())
-    if is_state and source in restored_criteria:
-        options = [each for each in options if each not in restored_criteria[source]]
+    options = [each for each in options if not isinstance(each, RestoredCriteria)]
     loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
     if is_state:
         loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)

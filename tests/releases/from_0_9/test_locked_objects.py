@@ -174,6 +174,41 @@ def test_kept_criteria_do_not_replace_a_narrower_filter(pair: Pair) -> None:
     pair.same(filter_items_between_locks, result=[950, 950])
 
 
+def repeat_the_logins_option() -> list[int]:
+    cheap = orm.with_loader_criteria(Item, IS_CHEAP)
+    lock = sa.select(Cart).with_for_update()
+
+    def view(session: Any, _: None) -> None:
+        cart = g.user.cart
+        session.scalar(lock.options(*OPTIONS["other class"]))
+        session.scalar(lock.options(cheap).execution_options(populate_existing=True))
+        assert cart.items
+        session.scalar(lock.options(orm.selectinload(Cart.items)))
+
+    return sum_carts(sa.select(User).options(cheap), view, [None])
+
+
+def test_lock_can_repeat_an_option_that_was_kept(pair: Pair) -> None:
+    pair.same(repeat_the_logins_option, result=[950])
+
+
+def log_in_with_several_limits() -> list[int]:
+    limits = iter([1000, 60000, 1])
+    login = sa.select(User)
+
+    @sa.event.listens_for(orm.Session, "do_orm_execute")
+    def add_limit(state: Any) -> None:
+        if state.statement is login:
+            limit = next(limits)
+            state.statement = login.options(orm.with_loader_criteria(Item, lambda kind: kind.cents < limit))
+
+    return sum_carts(login, orm.Session.scalar, [LOCK.options(*OPTIONS["other relationship"])] * 3)
+
+
+def test_kept_criteria_have_the_parameters_of_their_request(pair: Pair) -> None:
+    pair.changed(log_in_with_several_limits, before=[50950] * 3, now=[950, 50950, 0])
+
+
 def lock_repeatedly_with_a_listener() -> list[int]:
     """Return the total, and the number of the user's options. A listener filters every query, as for soft deletes."""
     counts = []
