@@ -194,7 +194,7 @@ def kill_everywhere(kind: str, directory: Path, kills: int) -> Paid:
                 command, env=program_environment(), capture_output=True, text=True, timeout=300, check=False
             )
             assert done.returncode == 0, done.stderr
-            messages += int(done.stdout)
+            messages += int(done.stdout.splitlines()[-1])  # the consumer's log comes first
             killed += int(done.stdout) - 1
         if kind != "databases":
             left = {"bank": [{"op": "expect", "key": "alice", "amount": START - messages * AMOUNT}]}
