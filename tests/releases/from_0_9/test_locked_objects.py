@@ -209,6 +209,26 @@ def test_kept_criteria_have_the_parameters_of_their_request(pair: Pair) -> None:
     pair.changed(log_in_with_several_limits, before=[50950] * 3, now=[950, 50950, 0])
 
 
+def load_hidden_rows() -> list[int]:
+    def query_between_locks(session: Any) -> None:
+        carts = sa.select(Cart).filter_by(id=g.user.cart.id)
+        session.scalar(carts.options(*OPTIONS["other class"]).with_for_update())
+        session.scalar(carts.options(orm.selectinload(Cart.items)))
+        session.scalar(carts.with_for_update())
+
+    def join_and_refresh(session: Any) -> None:
+        joins = orm.joinedload(User.cart, innerjoin=True).joinedload(Cart.items, innerjoin=True)
+        session.scalars(LOCK.options(joins)).unique().one()
+        session.refresh(g.user)
+
+    login = sa.select(User).options(orm.with_loader_criteria(Item, Item.cents < 0))
+    return sum_carts(login, lambda session, view: view(session), [query_between_locks, join_and_refresh])
+
+
+def test_criteria_are_not_kept_for_a_class_that_the_view_loads_without_them(pair: Pair) -> None:
+    pair.same(load_hidden_rows, result=[50950, 50950])
+
+
 def lock_repeatedly_with_a_listener() -> list[int]:
     """Return the total, and the number of the user's options. A listener filters every query, as for soft deletes."""
     counts = []
