@@ -31,7 +31,7 @@ DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py"
 """Helpers that implement a private interface, and therefore come from this release."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
-    "it expects the error to end before the advice on seconds": (
+    "It expects the error to end before the advice on seconds.": (
         "tests/testing/test_exactly_once_page.py::test_txid_for_refuses_invalid_arguments[wrong4-",
     ),
 }

@@ -194,8 +194,9 @@ def kill_everywhere(kind: str, directory: Path, kills: int) -> Paid:
                 command, env=program_environment(), capture_output=True, text=True, timeout=300, check=False
             )
             assert done.returncode == 0, done.stderr
-            messages += int(done.stdout.splitlines()[-1])  # the consumer's log comes first
-            killed += int(done.stdout) - 1
+            steps = int(done.stdout.splitlines()[-1])  # the consumer's log comes first
+            messages += steps
+            killed += steps - 1
         if kind != "databases":
             left = {"bank": [{"op": "expect", "key": "alice", "amount": START - messages * AMOUNT}]}
             assert cluster.client().submit(left).committed
