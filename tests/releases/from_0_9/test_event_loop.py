@@ -2,11 +2,13 @@
 
 import asyncio
 import os
+import sqlite3
+import sys
+import time
 from pathlib import Path
 from typing import Annotated, Any
 
 import httpx
-import pytest
 from fastapi import Depends, FastAPI
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -14,13 +16,29 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from raftcoord.fastapi import AsyncClient, AsyncSession, atomic, attach
 from tests.releases.commits import RELEASE_0_8
 from tests.releases.pairs import Pair
+from tests.support.until import async_until
 
 
-async def send_two_orders(do_overlap: bool) -> list[int]:
-    """Return the statuses, and the number of stored orders."""
+async def send_two_orders(do_overlap: bool) -> list[int | str]:
+    """Return the statuses, the number of stored orders, and whether the event loop was blocked."""
+    statements: list[str] = []
+    loop_state = "free"
+
+    class TracedConnection(sqlite3.Connection):
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            super().__init__(*arguments, **options)
+            self.set_trace_callback(statements.append)
+
+    def notice_sleep(_frame: object, _event: str, function: object) -> None:
+        nonlocal loop_state
+        if function is time.sleep:
+            loop_state = "blocked"
+
     os.environ["RAFTCOORD_URL"] = "none"
     path = Path.cwd() / "shop.db"
-    engine = attach(create_async_engine(f"sqlite+aiosqlite:///{path}"), "shop", shared=True)
+    options = {"factory": TracedConnection, "timeout": 60}
+    engine = attach(create_async_engine(f"sqlite+aiosqlite:///{path}", connect_args=options), "shop", shared=True)
+    has_lock = asyncio.Event()
     app = FastAPI()
 
     async def get_session() -> Any:
@@ -31,8 +49,10 @@ async def send_two_orders(do_overlap: bool) -> list[int]:
     @atomic(key="Idempotency-Key", scope=None, attempts=1)
     async def buy(session: Annotated[AsyncSession, Depends(get_session)]) -> None:
         await session.execute(text("INSERT INTO orders VALUES (1)"))
-        for _ in range(1000):  # the holder of the lock needs many passes of the event loop, but little time
-            await session.execute(text("SELECT 1"))
+        if do_overlap and not has_lock.is_set():  # keep the lock until the other order has waited for it
+            statements.clear()
+            has_lock.set()
+            await async_until(lambda: statements.count("BEGIN IMMEDIATE") >= 2)
 
     async def order(key: str) -> int:
         return (await web.post("/", headers={"Idempotency-Key": key})).status_code
@@ -43,14 +63,17 @@ async def send_two_orders(do_overlap: bool) -> list[int]:
         AsyncClient.from_env(resources={"shop": f"sqlite:///{path}"}) as client,
         httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as web,
     ):
-        statuses = await asyncio.gather(*map(order, "ab")) if do_overlap else [await order(key) for key in "ab"]
+        first = asyncio.create_task(order("a"))
+        await (has_lock.wait() if do_overlap else first)
+        sys.setprofile(notice_sleep)  # it sees only the calls in this thread
+        statuses = await asyncio.gather(first, order("b"))
+        sys.setprofile(None)
     async with engine.begin() as connection:
         count = await connection.scalar(text("SELECT count(*) FROM orders"))
     await engine.dispose()
-    return [*sorted(statuses), count]
+    return [*statuses, count, loop_state]
 
 
-@pytest.mark.slow("the earlier release waits five seconds for the lock")
-def test_overlapping_orders_on_sqlite_succeed(pair: Pair) -> None:
-    pair.changed(send_two_orders, True, before=[200, 503, 1], now=[200, 200, 2])
-    pair.same(send_two_orders, False, result=[200, 200, 2], as_in=RELEASE_0_8)
+def test_overlapping_orders_on_sqlite_do_not_block_the_loop(pair: Pair) -> None:
+    pair.changed(send_two_orders, True, before=[200, 200, 2, "blocked"], now=[200, 200, 2, "free"])
+    pair.same(send_two_orders, False, result=[200, 200, 2, "free"], as_in=RELEASE_0_8)
