@@ -35,7 +35,7 @@ SQLALCHEMY = {
     "Result": "_yield_per chunks iterator",
     "options": "_sa_orm_load_options",
     "load": "_extra_criteria",
-    "criteria": "_all_mappers _generate_cache_key _traverse_internals",
+    "criteria": "_all_mappers",
     "state": "_pending_mutations _cleanup",
     "collection": "_sa_adapter",
     "events": "_event_descriptors after_begin._clslevel",

@@ -18,17 +18,9 @@ from sqlalchemy.exc import NoReferenceError
 from sqlalchemy.sql.selectable import SelectStatementGrouping
 
 
-class RestoredCriteria(orm.LoaderCriteriaOption):
-    """A copy of an option that a lock has put back. It filters later loads, but ``find_filters`` ignores it.
-
-    A later lock or retry would otherwise treat it as a collection's whole filter, and lose a narrower one.
-    """
-
-    _traverse_internals = orm.LoaderCriteriaOption._traverse_internals  # for the statement cache
-
-    def __init__(self, original: orm.LoaderCriteriaOption) -> None:
-        for name in orm.LoaderCriteriaOption.__slots__:
-            setattr(self, name, getattr(original, name))
+def find_criteria(state: Any) -> set[Any]:
+    """Return the mappers that an object's ``with_loader_criteria`` options filter."""
+    return {each for each in find_filters(state) if isinstance(each, orm.Mapper)}
 
 
 def find_filters(source: Any, *, checks_joins: bool = False) -> set[Any]:
@@ -40,7 +32,6 @@ def find_filters(source: Any, *, checks_joins: bool = False) -> set[Any]:
     """
     is_state = isinstance(source, orm.InstanceState)
     options = source.load_options if is_state else getattr(source, "_with_options", ())
-    options = [each for each in options if not isinstance(each, RestoredCriteria)]
     loads: Any = (each for option in options if isinstance(option, orm.Load) for each in option.context)
     if is_state:
         loads = (each for each in loads if each.strategy == (("lazy", "joined"),) and each._extra_criteria)
