@@ -34,6 +34,9 @@ EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
     "It expects the error to end before the advice on seconds.": (
         "tests/testing/test_exactly_once_page.py::test_txid_for_refuses_invalid_arguments[wrong4-",
     ),
+    "It runs this release's docstring with the variable names of the earlier one.": (
+        "tests/client/test_docstrings.py::test_docstring_example_runs[txid_for]",
+    ),
 }
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
