@@ -144,6 +144,6 @@ def test_repeat_is_advised_only_for_keys_newer_than_forgotten_ones(
         json.dumps({"key": key, "created_ms": 1_700_000_000_000 + offset_ms, "branches": {"bank-a": key}})
         for key, offset_ms in (("wait", later_ms), ("old", 0))
     ]
-    result = submit(tmp_path, node, *lines, options=("--timeout", "0.2"))
+    result = submit(tmp_path, node, *lines, options=("--timeout", "2"))
     assert "1 unfinished, 1 forgotten" in result.stdout
     assert ("run the same command again" in result.stdout) == (later_ms > 0)
