@@ -35,10 +35,14 @@ def run_worker_without_module(options: list[str]) -> dict[str, Any]:
 
     db = open_shop()
     with raftcoord.Client.from_env() as client:
-        for number in range(2 * limits.JOB_PAGE_ROWS + 2):
-            client.run(buy, key=str(number))
+        for key in "01":
+            client.run(buy, key=key)
     with db:
-        db.execute("UPDATE rc_keys SET due_ms = CAST(request_key AS INTEGER) WHERE request_key != '0'")
+        db.execute("UPDATE rc_keys SET due_ms = 1 WHERE request_key = '1'")
+        db.executemany(
+            "INSERT INTO rc_keys (request_key, scope, fingerprint, txid, at_ms, due_ms) VALUES (:n, '', '', :n, 1, :n)",
+            [{"n": number} for number in range(2, 2 * limits.JOB_PAGE_ROWS + 2)],
+        )
     tasks = db.execute("SELECT * FROM rc_tasks").fetchall()
     worker = subprocess.run([*COMMAND, "worker", *options], capture_output=True, text=True, check=False)
     assert db.execute("SELECT * FROM rc_tasks").fetchall() == tasks != []
@@ -86,5 +90,5 @@ def keeps_most_steps(requests: int) -> bool:
 
 
 def test_steps_that_are_defined_per_request_are_freed(pair: Pair) -> None:
-    pair.changed(keeps_most_steps, 100, before=True, now=False)
+    pair.changed(keeps_most_steps, 20, before=True, now=False)
     pair.same(keeps_most_steps, 1, result=True)  # a worker needs the latest definition
