@@ -37,6 +37,9 @@ EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
     "It runs this release's docstring with the variable names of the earlier one.": (
         "tests/client/test_docstrings.py::test_docstring_example_runs[txid_for]",
     ),
+    "It expects BEGIN on the wire, which is now START TRANSACTION because of sql_mode=ORACLE.": (
+        "tests/participants/test_groups.py::test_round_trips_on_the_wire[mariadb-",
+    ),
 }
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
