@@ -15,11 +15,22 @@ from tests.participants.redis.support import running
 from tests.support.pages import block
 from tests.support.until import until
 
+PRELOAD_HOOK = """
+def post_worker_init(worker):
+    import stock
+
+    stock.serve()
+"""
+
 
 @pytest.mark.slow("it starts gunicorn")
 @pytest.mark.parametrize("option", ["-ksync", "-kgevent", pytest.param("--preload", marks=pytest.mark.nightly)])
 def test_workers_survive_redis_restart(option: str, tmp_path: Path) -> None:
-    (tmp_path / "stock.py").write_text(block("python", "# stock.py: a Flask service"))
+    service = block("python", "# stock.py: a Flask service")
+    if option == "--preload":
+        service = service.replace("\nserve_in_thread(", "\ndef serve():\n    serve_in_thread(")
+        (tmp_path / "gunicorn.conf.py").write_text(PRELOAD_HOOK)
+    (tmp_path / "stock.py").write_text(service)
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
     with running(tmp_path / "redis") as server, testing.cluster() as cluster, cluster.client() as client:
         server.db.set("stock:tea", 60)
