@@ -23,11 +23,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftcoord.databases.gid import Gid
 from raftcoord.errors import AbortCause, RaftcoordError
 
-NO_TABLE_CODES: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR", "SQLITE_SCHEMA"})
+NO_TABLE_CODES: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
 """The error codes for a missing table or schema.
 
 SQLite only has the generic SQLITE_ERROR. In raftcoord's statements, a missing table is its only expected cause.
-It reports SQLITE_SCHEMA instead if another connection keeps creating tables while the statement is compiled.
+While another connection changes the schema, SQLite can report SQLITE_SCHEMA whether or not the table exists.
 """
 UNFINISHED_RESULT: Final = "unfinished result"
 """The code of the SqlError for a statement that was not sent, because the connection is busy."""

@@ -59,6 +59,9 @@ def find_schema_prefix(session: DriverSession, table: str) -> str | None:
     try:
         execute(session, f"SELECT 1 FROM {table} WHERE 1 = 0", reads=True)
     except SqlError as error:
+        if error.code == "SQLITE_SCHEMA":  # the schema is changing, and the table may or may not exist
+            found = execute(session, "SELECT 1 FROM sqlite_master WHERE name = ?", params=(table,), reads=True)
+            return "" if found.rows else None
         # MariaDB and MySQL deny access to a table whether or not it exists.
         if error.code in NO_TABLE_CODES or error.code in session.database.statements.steps.denied:
             return None
