@@ -8,6 +8,7 @@ from collections.abc import Callable
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import sqlalchemy as sa
@@ -132,3 +133,22 @@ def append_a_hidden_item_between_locks() -> list[int]:
 def test_lock_does_not_filter_what_the_view_has_appended(pair: Pair) -> None:
     """This view would lose its discount if a lock put the login's criteria back."""
     pair.same(append_a_hidden_item_between_locks, result=[50900])
+
+
+def count_walks_of_criteria() -> int:
+    """Return how often a lock lists the classes of the login's criteria. A mixin can have hundreds of classes."""
+
+    def view(session: Any, count: int) -> None:
+        session.execute(sa.insert(Item), [{"cents": cents, "cart_id": 1} for cents in range(count)])
+        assert g.user.cart.items
+        session.scalars(sa.select(Item).options(criteria).with_for_update()).all()
+
+    option = orm.LoaderCriteriaOption
+    criteria = orm.with_loader_criteria(Item, IS_CHEAP)
+    with patch.object(option, "_all_mappers", autospec=True, side_effect=option._all_mappers) as walk:
+        assert sum_carts(sa.select(User).options(criteria), view, [100]) == [5900]
+    return walk.call_count
+
+
+def test_warning_adds_no_walks_for_objects_without_collections(pair: Pair) -> None:
+    assert pair.run(count_walks_of_criteria, is_earlier=False) <= pair.run(count_walks_of_criteria, is_earlier=True)
