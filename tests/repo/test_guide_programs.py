@@ -189,10 +189,10 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("guide", ["transactions", "locks", "snapshots", "outbox"])
+@pytest.mark.parametrize("guide", ["databases", "locks", "snapshots", "outbox"])
 def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands, output = {
-        "transactions": ("python shop.py; python shop.py", "order 1\norder 2"),
+        "databases": ("python shop.py; python shop.py", "order 1\norder 2"),
         "locks": ("python ship.py", "shipped"),
         "snapshots": (block("sh snapshot"), "total: 200"),
         "outbox": ("python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
