@@ -133,10 +133,15 @@ def clusters(output: Output, **given: Any) -> None:
     "names",
     type=click.Choice(("postgresql", "sqlite")),
     multiple=True,
-    help="Run DatabaseParticipants on this kind of temporary database. Repeatable. The next four options need it.",
+    help="Run DatabaseParticipants on this kind of temporary database. Repeatable. The next five options need it.",
 )
 @click.option("--instances", type=click.IntRange(1, 8), help="Processes per participant. [default: 1]")
 @click.option("--concurrency", type=click.IntRange(1), help="Threads per process. [default: 1]")
+@click.option(
+    "--share-transactions/--no-share-transactions",
+    default=None,
+    help="Whether queued requests share a database transaction. [default: only in SQLite]",
+)
 @click.option("--accounts", type=click.IntRange(1, 100_000), help="Accounts per participant. [default: 10000]")
 @click.option(
     "--round-trip",
@@ -160,13 +165,16 @@ def transfer(output: Output, names: Sequence[str], **given: Any) -> None:
     def print_progress(rates: TransferRates) -> None:
         output.print_progress(f"{rates.database}, {rates.in_flight} in flight: {rates.coordinated.rate_per_s:,.0f}/s")
 
-    bank = _drop_unset_options({name: given.pop(name) for name in ("instances", "concurrency", "accounts")})
+    bank_options = ("instances", "concurrency", "share_transactions", "accounts")
+    bank = _drop_unset_options({name: given.pop(name) for name in bank_options})
     if names:
         report = bench_participants(_make_options(given), names, BankOptions(**bank), print_progress)
         output.print_result(report.to_json(), lambda: _build_transfers_table(report))
         return
     if bank or given["round_trip_ms"] is not None:
-        raise click.UsageError("--instances, --concurrency, --accounts and --round-trip need --database")
+        raise click.UsageError(
+            "--instances, --concurrency, --share-transactions, --accounts and --round-trip need --database"
+        )
     _print_report(
         cluster.bench_transfer(_make_options(given), lambda measured: _print_measurement(output, measured)), output
     )

@@ -68,6 +68,7 @@ class DatabaseStep(_Step):
     Args:
         name: The participant's name.
         url: The database URL, which begins with postgresql://, mariadb:// or sqlite:///.
+        configure: A function that receives each new connection, outside a transaction.
     """
 
     @abc.abstractmethod
@@ -115,10 +116,17 @@ class RemoteStep(_Step):
     concurrency: ClassVar[int] = 8
     """The number of concurrent calls, each in its own thread. Set it to 1 if your functions are not thread-safe."""
 
-    def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
+    def __init__(
+        self,
+        name: str,
+        url: str,
+        *,
+        retention_ms: int = limits.PARTICIPANT_RETENTION_MS,
+        configure: Callable[[Any], object] | None = None,
+    ) -> None:
         self._unstored_results: dict[tuple[str, TxId], Any] = {}
         """Results of ``do`` that are not yet stored, keyed by cluster and txid. ``undo`` still needs them."""
-        super().__init__(name, url, retention_ms=retention_ms)
+        super().__init__(name, url, retention_ms=retention_ms, configure=configure)
 
     @abc.abstractmethod
     def do(self, txid: TxId, payload: Any) -> Payload:

@@ -11,6 +11,7 @@ from raftcoord.participants.steps import DatabaseStep
 class _Functions:
     """The payload is a table and a seat."""
 
+    share_transactions = True
     schema: tuple[str, ...] = (
         "CREATE TABLE seats (id INT PRIMARY KEY)",
         "INSERT INTO seats VALUES (1)",

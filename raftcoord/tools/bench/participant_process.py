@@ -54,8 +54,9 @@ def _execute(connection: Any, sql: str, *values: int) -> Any:
     return connection.execute(sql if isinstance(connection, sqlite3.Connection) else sql.replace("?", "%s"), values)
 
 
-def serve_bank(name: str, url: str, config: str, concurrency: int) -> None:
+def serve_bank(name: str, url: str, config: str, concurrency: int, share_transactions: bool | None) -> None:
     Bank.concurrency = concurrency
+    Bank.share_transactions = share_transactions
     serve(Bank(name, url), name, Config.load(config))
 
 

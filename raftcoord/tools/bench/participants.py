@@ -53,11 +53,12 @@ _TIMEOUT_S: Final = 120.0
 
 @dataclass(frozen=True, slots=True)
 class BankOptions:
-    """Each bank's number of processes, threads per process, and accounts."""
+    """Each bank's number of processes, threads per process and accounts, and its ``share_transactions``."""
 
     instances: int = 1
     concurrency: int = 1
     accounts: int = 10_000
+    share_transactions: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +88,8 @@ def bench_participants(
     check_round_trip(databases, options.round_trip_ms)
     if bank.instances * bank.concurrency > WORKERS_MAX:
         raise ConfigError(f"--instances times --concurrency must be at most {WORKERS_MAX}")
+    if bank.share_transactions and bank.concurrency > 1:
+        raise ConfigError("--share-transactions needs --concurrency 1, because threads do not share a transaction")
     if "postgresql" in databases and find_spec("psycopg") is None:
         raise ConfigError("this benchmark needs another package; run: pip install psycopg")
     results = []
@@ -127,7 +130,9 @@ class _Banks:
         if options.tls:
             ensure_certificates(cluster.config, AMOUNTS)
         self.processes = [
-            self._start_process("serve_bank", name, url, str(cluster.config_path), bank.concurrency)
+            self._start_process(
+                "serve_bank", name, url, str(cluster.config_path), bank.concurrency, bank.share_transactions
+            )
             for name, url in zip(AMOUNTS, self._urls, strict=True)
             for _ in range(bank.instances)
         ]

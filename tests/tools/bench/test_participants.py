@@ -48,6 +48,8 @@ def test_audit_detects_wrong_sums(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
         *((f"--{name} 1", "need --database") for name in ("instances", "concurrency", "accounts", "round-trip")),
         ("--database sqlite --round-trip 1", "needs a database server"),
         ("--database sqlite --instances 8 --concurrency 8", "at most 60"),
+        ("--no-share-transactions", "need --database"),
+        ("--database sqlite --share-transactions --concurrency 2", "needs --concurrency 1"),
     ],
 )
 def test_unusable_options_are_refused(line: str, message: str) -> None:
