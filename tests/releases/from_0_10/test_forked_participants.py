@@ -1,0 +1,141 @@
+"""A SQLite participant that is created before a fork keeps the commits that its child acknowledges."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import os
+import sqlite3
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.types import TxId
+from tests.releases.pairs import Pair
+
+FORK = multiprocessing.get_context("fork")
+URL = "sqlite:///bob.db"
+
+
+class Account(DatabaseParticipant):
+    schema = ("CREATE TABLE IF NOT EXISTS account AS SELECT 0 AS cents",)
+
+    def reserve(self, db: Any, cents: int) -> None:
+        pass
+
+    def confirm(self, db: Any, cents: int) -> None:
+        db.execute("UPDATE account SET cents = cents + ?", [cents])
+
+    cancel = reserve
+
+
+def deposit(participant: Any, payload: Any = 1) -> None:
+    txid = TxId.new()
+    participant.prepare(txid, payload)
+    participant.commit(txid)
+
+
+def read_balance(path: str = "bob.db") -> int:
+    with closing(sqlite3.connect(path)) as db:
+        return db.execute("SELECT cents FROM account").fetchone()[0]
+
+
+def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(function, *arguments).result()
+
+
+def in_child(function: Callable[..., Any] | None = None, *arguments: Any) -> None:
+    child = FORK.Process(target=function, args=arguments)
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+
+
+def deposit_twice_in_child(creator: str, parent: str) -> int:
+    """Return the balance after the child's crash. The parent acts between the deposits."""
+
+    def serve() -> None:
+        with ThreadPoolExecutor(1) as thread:
+            while theirs.recv():
+                theirs.send(thread.submit(deposit, account).result())
+
+    def request_deposit() -> None:
+        ours.send(True)
+        assert ours.poll(60)
+        ours.recv()
+
+    account = Account("bob", URL) if creator == "forking thread" else in_thread(Account, "bob", URL)
+    ours, theirs = FORK.Pipe()
+    child = FORK.Process(target=serve, daemon=True)
+    child.start()
+    request_deposit()
+    if parent == "closes":
+        account.close()
+    else:
+        deposit(account)
+    request_deposit()
+    child.kill()
+    child.join()
+    return read_balance()
+
+
+def fork_during_requests() -> list[int]:
+    class Forking(Account):
+        calls = 0
+
+        def confirm(self, db: Any, cents: int) -> None:
+            self.calls += 1
+            in_child()
+            in_thread(in_child)
+            super().confirm(db, cents)
+
+    account = Forking("bob", URL)
+    deposit(account)
+    return [account.calls, read_balance()]
+
+
+def fork_in_another_directory() -> int:
+    account = Account("bob", URL)
+    Path("reports").mkdir()
+    os.chdir("reports")
+    in_child()
+    deposit(account)
+    return read_balance("../bob.db")
+
+
+def count_warnings(story: str) -> int:
+    logging.basicConfig(filename="log")
+    payload = [{"op": "set", "key": "bob", "amount": 1}]
+    if story == "inherited bank":
+        in_child(deposit, SqliteParticipant("bank.db"), payload)
+    elif story == "inherited connection":
+        account = Account("bob", URL)
+        account._sessions.retry(lambda _: in_child(in_thread, account.identity))
+    else:
+        SqliteParticipant("bank.db").close()
+        in_child(lambda: deposit(SqliteParticipant("bank.db"), payload))
+        in_child(deposit, Account("bob", URL))
+    return Path("log").read_text().count("after the fork")
+
+
+@pytest.mark.parametrize("creator", ["forking thread", "another thread"])
+def test_commits_of_the_child_survive_its_crash(pair: Pair, creator: str) -> None:
+    pair.changed(deposit_twice_in_child, creator, "closes", before=1, now=2)
+
+
+def test_parent_can_keep_using_its_participant(pair: Pair) -> None:
+    pair.same(deposit_twice_in_child, "forking thread", "deposits", result=3)
+    pair.same(fork_during_requests, result=[1, 1])
+    pair.same(fork_in_another_directory, result=1)
+
+
+@pytest.mark.parametrize(("story", "warnings"), [("inherited bank", 1), ("inherited connection", 1), ("safe", 0)])
+def test_child_warns_if_it_uses_a_file_that_was_open(pair: Pair, story: str, warnings: int) -> None:
+    assert pair.run(count_warnings, story, is_earlier=False) == warnings
