@@ -12,12 +12,14 @@ from raftcoord._internal.sanitize import sanitize
 from raftcoord.errors import StorageError
 from raftcoord.participants.interface import ParticipantFailed, Prepare, Request
 from raftcoord.participants.records import DatabaseBusy
-from raftcoord.types import TxId
+from raftcoord.types import TxId, Vote
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _BACKOFF_MS_MIN: Final = 20
 _BACKOFF_MS_MAX: Final = 800
+_MISSING_ROW_RETRIES: Final = 6
+"""How often a prepare is retried after a violated deferred foreign key. The backoffs add up to 1.26 s."""
 
 
 class PreparedCache:
@@ -72,6 +74,25 @@ class BlockedPrepare(NamedTuple):
     due_ms: int | None
     attempt: int
     error: DatabaseBusy
+
+
+class MissingRow(DatabaseBusy):
+    """A deferred foreign key refers to a missing row, which another branch may be about to commit.
+
+    The prepare was rolled back. ``vote`` is its reply unless it is retried.
+    """
+
+    def __init__(self, vote: Vote) -> None:
+        super().__init__(vote.reason)
+        self.vote = vote
+
+
+def can_wait_for_row(last: BlockedPrepare | None, left_ms: int) -> bool:
+    """Return whether to retry a prepare after MissingRow. ``left_ms`` is the time until its deadline."""
+    attempt = last.attempt + 1 if last else 0
+    delay_ms = backoff(attempt, _BACKOFF_MS_MIN, _BACKOFF_MS_MAX)
+    # The backoffs then use less than half of the timeout, because the caller may continue after a no vote.
+    return attempt < _MISSING_ROW_RETRIES and delay_ms <= left_ms / 4
 
 
 class BlockedPrepares:
