@@ -1,0 +1,54 @@
+"""A failed request or start reports the database's real error."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.interface import ParticipantFailed
+from raftcoord.participants.records import DatabaseBusy
+from raftcoord.types import TxId
+from tests.participants import seat_participant
+
+
+class Notes(DatabaseParticipant):
+    schema = ("CREATE TABLE IF NOT EXISTS notes (note TEXT)", "ALTER TABLE notes ADD COLUMN author TEXT")
+
+    def reserve(self, connection: Any, statements: list[str]) -> None:
+        for sql in statements:
+            connection.execute(sql)
+
+    def confirm(self, connection: Any, statements: list[str]) -> None:
+        pass
+
+    cancel = confirm
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb"])
+def test_permanent_error_is_not_called_temporary(
+    kind: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if kind != "sqlite":
+        monkeypatch.setenv(seat_participant.SERVER, request.getfixturevalue(kind).url("{}"))
+    url = seat_participant.url_in(tmp_path)
+    Notes("notes", url).close()
+    with pytest.raises(DatabaseBusy, match=r"participant notes has rejected a statement: .*author"):
+        Notes("notes", url)
+
+
+@pytest.mark.parametrize(
+    ("statement", "cause"),
+    [
+        ("CREATE TRIGGER t BEFORE INSERT ON notes BEGIN SELECT RAISE(ROLLBACK, 'too long'); END", "too long"),
+        ("PRAGMA max_page_count = 20", "disk is full"),
+    ],
+)
+def test_rollback_by_the_database_names_its_cause(tmp_path: Path, statement: str, cause: str) -> None:
+    with closing(Notes("notes", f"sqlite:///{tmp_path}/notes.db")) as notes:
+        with pytest.raises(ParticipantFailed, match=cause):
+            notes.prepare(TxId.new(), [statement, "INSERT INTO notes VALUES (zeroblob(1000000), '')"])
+        assert not notes.prepared()
