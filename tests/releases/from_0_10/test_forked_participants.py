@@ -6,6 +6,7 @@ import logging
 import multiprocessing
 import os
 import sqlite3
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -93,7 +94,9 @@ def fork_during_requests() -> list[int]:
         def confirm(self, db: Any, cents: int) -> None:
             self.calls += 1
             in_child()
-            in_thread(in_child)
+            thread = threading.Thread(target=in_child)
+            thread.start()
+            thread.join()
             super().confirm(db, cents)
 
     account = Forking("bob", URL)
