@@ -35,7 +35,7 @@ class Owner(Protocol):
 
 @dataclass
 class _File:
-    given_path: str | Path
+    absolute_path: Path
     real_path: str
     can_reconnect: bool
     users: int = 0
@@ -50,7 +50,12 @@ _lock = threading.RLock()
 def register(owner: Owner, path: str | Path, *, can_reconnect: bool) -> None:
     """Track the connections of ``owner``. If it can reconnect, they are closed before a fork."""
     with _lock:
-        _files[owner] = _File(path, os.path.realpath(path), can_reconnect, opened_by=os.getpid())
+        _files[owner] = _File(Path(path).absolute(), os.path.realpath(path), can_reconnect, opened_by=os.getpid())
+
+
+def get_absolute_path(owner: Owner) -> Path:
+    """Return the path at which ``owner`` finds its file again, even if the working directory has changed."""
+    return _files[owner].absolute_path
 
 
 def record_close(owner: Owner) -> None:
@@ -85,8 +90,7 @@ def _before_fork() -> None:
     _lock.acquire()  # until after the fork, so that no thread reconnects in between
     for owner, file in list(_files.items()):
         is_idle = file.opened_by == os.getpid() and not file.users
-        # After a change of directory, a relative path would lead to another file.
-        if is_idle and file.can_reconnect and os.path.realpath(file.given_path) == file.real_path:
+        if is_idle and file.can_reconnect:
             owner.close()
 
 

@@ -18,8 +18,8 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 _BACKOFF_MS_MIN: Final = 20
 _BACKOFF_MS_MAX: Final = 800
-_MISSING_ROW_RETRIES: Final = 6
-"""How often a prepare is retried after a violated deferred foreign key. The backoffs add up to 1.26 s."""
+_MISSING_ROW_WAIT_MS: Final = 1_260
+"""How long a prepare is retried after a violated deferred foreign key. This is the sum of six backoffs."""
 
 
 class PreparedCache:
@@ -85,14 +85,14 @@ class MissingRow(DatabaseBusy):
     def __init__(self, vote: Vote) -> None:
         super().__init__(vote.reason)
         self.vote = vote
+        self.retry_until_ms = 0
 
-
-def can_wait_for_row(last: BlockedPrepare | None, left_ms: int) -> bool:
-    """Return whether to retry a prepare after MissingRow. ``left_ms`` is the time until its deadline."""
-    attempt = last.attempt + 1 if last else 0
-    delay_ms = backoff(attempt, _BACKOFF_MS_MIN, _BACKOFF_MS_MAX)
-    # The backoffs then use less than half of the timeout, because the caller may continue after a no vote.
-    return attempt < _MISSING_ROW_RETRIES and delay_ms <= left_ms / 4
+    def limit_retries(self, last: BlockedPrepare | None, now_ms: int, deadline_ms: int) -> None:
+        """Set ``retry_until_ms``. It counts from the first violation, so it includes the waits in the queue."""
+        if last and isinstance(last.error, MissingRow):
+            self.retry_until_ms = last.error.retry_until_ms
+        else:  # most of the timeout must remain, because the caller may continue after a no vote
+            self.retry_until_ms = now_ms + min(_MISSING_ROW_WAIT_MS, (deadline_ms - now_ms) // 3)
 
 
 class BlockedPrepares:
@@ -117,6 +117,8 @@ class BlockedPrepares:
         attempt = last.attempt + 1 if last else 0
         delay_ms = backoff(attempt, _BACKOFF_MS_MIN, _BACKOFF_MS_MAX)
         due_ms = min(now_ms + delay_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
+        if isinstance(error, MissingRow):
+            due_ms = min(due_ms, error.retry_until_ms)
         error.may_be_done |= bool(last and last.error.may_be_done)
         self._blocked[id(request)] = BlockedPrepare(request, due_ms, attempt, error)
 

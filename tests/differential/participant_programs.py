@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import suppress
 from typing import Any, ClassVar
 
 import psycopg
@@ -146,8 +147,11 @@ class SqlAlchemyCore(Program):
             url, creator=lambda: connection, poolclass=sqlalchemy.StaticPool, pool_reset_on_return=None
         )
         self.core = engine.connect()
+        self.core.begin()
 
     def reserve(self, connection: Any, number: int) -> None:
+        with suppress(sqlalchemy.exc.StatementError):  # without begin(), SQLAlchemy would roll back
+            self.core.execute(sqlalchemy.text("SELECT :missing"))
         self.core.execute(sqlalchemy.table("entries", sqlalchemy.column("number")).insert().values(number=number))
         if number == 6:
             raise VoteNo("after its write")
@@ -300,6 +304,17 @@ class RoleThatIsReset(Role):
         result = super().reserve(connection, number)
         run(connection, "SET LOCAL ROLE NONE")
         return result
+
+
+class RoleWithGrant(Role):
+    differs = ""
+
+    def enter(self, connection: Any, number: int) -> None:
+        run(connection, "SET LOCAL ROLE NONE")
+        if run(connection, "SELECT to_regclass('raftcoord_branches')")[0][0]:
+            rights = "SELECT (participant, txid, state, at_ms), UPDATE (payload, at_ms)"
+            run(connection, f"GRANT {rights} ON raftcoord_branches TO pg_monitor")
+        super().enter(connection, number)
 
 
 # -- MariaDB and MySQL

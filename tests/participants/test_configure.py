@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 
 from raftcoord.errors import LocalProtocolError, StorageError
@@ -128,3 +129,18 @@ def test_remote_step_takes_the_function(url: str) -> None:
 def test_statement_instead_of_a_function_is_refused(url: str) -> None:
     with pytest.raises(LocalProtocolError, match="configure must be a function"):
         Reader("reader", url, configure="PRAGMA foreign_keys = ON")
+
+
+@on_postgresql
+def test_isolation_level_that_would_be_ignored_is_refused(url: str) -> None:
+    with pytest.raises(StorageError, match="SET default_transaction_isolation"):
+        Reader("reader", url, configure=lambda db: db.set_isolation_level(psycopg.IsolationLevel.SERIALIZABLE))
+
+
+@on_sqlite
+def test_attached_file_is_refused_and_left_unchanged(url: str, tmp_path: Path) -> None:
+    other = tmp_path / "other.db"
+    other.touch()
+    with pytest.raises(StorageError, match="cannot commit atomically"):
+        Reader("reader", url, configure=lambda db: db.execute("ATTACH ? AS other", [str(other)]))
+    assert not other.read_bytes()

@@ -1,4 +1,4 @@
-"""A failed request or start reports the database's real error."""
+"""A failed request or start reports the database's real error, and does not outlast its cause."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import pytest
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.participants.records import DatabaseBusy
-from raftcoord.types import TxId
+from raftcoord.types import TxId, Vote
+from tests.databases.banks import PostgreSqlBank
 from tests.participants import seat_participant
 
 
@@ -52,3 +53,10 @@ def test_rollback_by_the_database_names_its_cause(tmp_path: Path, statement: str
         with pytest.raises(ParticipantFailed, match=cause):
             notes.prepare(TxId.new(), [statement, "INSERT INTO notes VALUES (zeroblob(1000000), '')"])
         assert not notes.prepared()
+
+
+def test_migration_does_not_make_prepared_statements_fail(postgresql: Any) -> None:
+    with closing(PostgreSqlBank(postgresql)) as bank, closing(Notes("notes", bank.url)) as notes:
+        notes.prepare(TxId.new(), ["SELECT * FROM notes"] * 10)  # psycopg prepares a repeated statement
+        bank.sql("ALTER TABLE notes ADD COLUMN title TEXT")
+        assert notes.prepare(TxId.new(), ["SELECT * FROM notes"]) == Vote.yes()

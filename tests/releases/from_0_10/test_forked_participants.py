@@ -104,11 +104,12 @@ def fork_during_requests() -> list[int]:
     return [account.calls, read_balance()]
 
 
-def fork_in_another_directory() -> int:
-    account = Account("bob", URL)
-    Path("reports").mkdir()
-    os.chdir("reports")
+def fork_and_change_directory() -> int:
+    Path("50%41 #?é/reports").mkdir(parents=True)
+    os.chdir("50%41 #?é")
+    account = Account("bob", f"{URL}?timeout=3")
     in_child()
+    os.chdir("reports")
     deposit(account)
     return read_balance("../bob.db")
 
@@ -136,7 +137,7 @@ def test_commits_of_the_child_survive_its_crash(pair: Pair, creator: str) -> Non
 def test_parent_can_keep_using_its_participant(pair: Pair) -> None:
     pair.same(deposit_twice_in_child, "forking thread", "deposits", result=3)
     pair.same(fork_during_requests, result=[1, 1])
-    pair.same(fork_in_another_directory, result=1)
+    pair.same(fork_and_change_directory, result=1)
 
 
 @pytest.mark.parametrize(("story", "warnings"), [("inherited bank", 1), ("inherited connection", 1), ("safe", 0)])
