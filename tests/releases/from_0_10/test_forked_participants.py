@@ -114,6 +114,16 @@ def fork_and_change_directory() -> int:
     return read_balance("../bob.db")
 
 
+def fork_and_rename_directory() -> int:
+    Path("app").mkdir()
+    os.chdir("app")
+    account = Account("bob", URL)
+    in_child()
+    Path("../app").rename("../renamed")
+    in_thread(deposit, account)
+    return read_balance()
+
+
 def count_warnings(story: str) -> int:
     logging.basicConfig(filename="log")
     payload = [{"op": "set", "key": "bob", "amount": 1}]
@@ -138,6 +148,7 @@ def test_parent_can_keep_using_its_participant(pair: Pair) -> None:
     pair.same(deposit_twice_in_child, "forking thread", "deposits", result=3)
     pair.same(fork_during_requests, result=[1, 1])
     pair.same(fork_and_change_directory, result=1)
+    pair.same(fork_and_rename_directory, result=1)
 
 
 @pytest.mark.parametrize(("story", "warnings"), [("inherited bank", 1), ("inherited connection", 1), ("safe", 0)])
