@@ -26,6 +26,7 @@ FUNCTIONS = ("reserve", "confirm", "cancel")
 class Faulty(DatabaseParticipant):
     """Stores each call. A fault in ``faults``, keyed by function and payload, happens once."""
 
+    share_transactions = True
     schema = ("CREATE TABLE IF NOT EXISTS calls (number INTEGER, name VARCHAR(9))",)
 
     def __init__(self, url: str) -> None:
