@@ -148,7 +148,7 @@ class Consensus:
             self._timing.heartbeat / 2,
             self.events,
         )
-        self._copy_sender = SnapshotSender(db, self._directory, name, self._peers, bounds)
+        self._copy_sender = SnapshotSender(db, self._directory, name, self._peers, bounds, self._offer_leadership)
         self._copy_installer = SnapshotInstaller(
             db, self._directory, name, lambda: self._group, self._on_snapshot_installed
         )
@@ -408,6 +408,16 @@ class Consensus:
         if isinstance(error, Superseded) and self._host.running:
             self._host.halt(error)
 
+    def _offer_leadership(self) -> None:
+        """Let an up-to-date peer lead, so that it sends the snapshots. If there is none, this node continues to lead.
+
+        Halting instead could cost the quorum, because the peer that needs the snapshot cannot acknowledge entries yet.
+        """
+        if self.is_leader and self.members is not None and len(self.members.voters) > 1:
+            successors = self._peers.peers_supporting(LEADER_TRANSFER_VERSION)
+            self._group.leave(successors, self._loop.time() + self._group.raft.response_timeout_s(self._group.node))
+            self._host.wake()
+
     def _on_snapshot_installed(self) -> None:
         self.after_step()
         if self.events.wanted:
@@ -564,6 +574,11 @@ class Consensus:
         Do not keep a reference to the group, because the object is replaced when this node becomes a member.
         """
         return self._group
+
+    @property
+    def is_corrupt(self) -> bool:
+        """Whether this node has found damage in its node.db since it started."""
+        return self._db.is_corrupt
 
     @property
     def is_leader(self) -> bool:

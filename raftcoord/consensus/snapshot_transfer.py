@@ -46,10 +46,22 @@ log: Final = logging.getLogger("raftcoord.consensus")
 
 
 class SnapshotSender:
-    """Sends snapshots from the leader, at most one per peer at a time. ``name`` is used in log messages."""
+    """Sends snapshots from the leader, at most one per peer at a time. ``name`` is used in log messages.
 
-    def __init__(self, db: NodeDb, directory: Path, name: str, peers: Peers, bounds: NodeBounds) -> None:
+    ``on_corruption`` is called each time that a transfer fails because this node's own file is damaged.
+    """
+
+    def __init__(
+        self,
+        db: NodeDb,
+        directory: Path,
+        name: str,
+        peers: Peers,
+        bounds: NodeBounds,
+        on_corruption: Callable[[], None],
+    ) -> None:
         self._db = db
+        self._on_corruption = on_corruption
         self._bounds: Final = bounds
         self._directory = directory
         self._name = name
@@ -92,6 +104,9 @@ class SnapshotSender:
             log.info("%s: node %s has installed the copy of the ledger up to index %d", self._name, peer, index)
             self._failures.pop(node, None)
             self._logged.pop(node, None)
+        except CorruptionError:  # NodeDb has logged the details
+            self._log_failure(node, "this node's own ledger is damaged, so it tries to hand over the leadership")
+            self._on_corruption()
         except Exception as error:
             self._log_failure(node, str(error) if isinstance(error, RaftcoordError) else repr(error))
         finally:
@@ -117,7 +132,8 @@ class SnapshotSender:
                     await conn.request("copy_chunk", [offset, chunk])
                     offset += len(chunk)
             if await conn.request("copy_end", []) is not True:
-                raise CorruptionError(f"node {peer} rejected the copy; look at its log")
+                await loop.run_in_executor(None, self._db.check_rows)
+                raise Unavailable(f"node {peer} rejected the copy; look at its log")
             return info.index
         finally:
             path.unlink(missing_ok=True)

@@ -35,6 +35,10 @@ class ReplicatedLedger(Protocol):
         """
 
     @property
+    def is_corrupt(self) -> bool:
+        """Whether this node has found damage in its node.db since it started."""
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node considers itself the leader."""
 

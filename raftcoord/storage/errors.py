@@ -16,10 +16,10 @@ from typing import Final
 
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
 
+RESCUE_SECTION: Final = "'A damaged ledger' in the manual"
+
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _NO_ACCESS: Final = {errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST, errno.EISDIR, errno.ELOOP}
-_DISK_FULL_CODES: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE}
-"""SQLITE_IOERR_SHMSIZE: there is no room to extend node.db-shm."""
 _CORRUPTION_CODES: Final = {
     sqlite3.SQLITE_CORRUPT,
     sqlite3.SQLITE_NOTADB,
@@ -40,9 +40,11 @@ def primary_code(error: sqlite3.Error) -> int:
 def corruption_error(path: Path, what: str) -> CorruptionError:
     """Return the error for a file whose content is damaged, so that the node must not use it."""
     return CorruptionError(
-        f"{path} is damaged: {what}. Nothing was changed. Move {path.parent} away, start the node again and run "
+        f"{path} is damaged: {what}. Nothing was changed. Once the other nodes are up to date, stop this one if it is "
+        f"running. Move {path.parent} away, start the node again and run "
         f"`raftcoord node replace {path.parent.name}`: it then copies the ledger from the others. If no majority is "
-        "left, do not start it again: `raftcoord recover` continues with the remaining data"
+        "left, do not start it again: `raftcoord recover` continues with the remaining data. If no other node has "
+        f"data, try `raftcoord backup --rescue` (see {RESCUE_SECTION})"
     )
 
 
@@ -58,8 +60,8 @@ def convert_write_error(error: sqlite3.Error | OSError, path: Path) -> Raftcoord
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return corruption_error(path, f"SQLite found it malformed while writing ({error})")
     return StorageError(
-        f"cannot write {path}: {_describe_cause(error)}; {_describe_free_space(path.parent)}. The node stops, because "
-        f"after a failed sync it is unknown what is on disk; {_suggest_remedy(error)} and start it again: no "
+        f"cannot write {path}: {_describe_cause(error, path)}; {_describe_free_space(path.parent)}. The node stops, "
+        f"because after a failed sync it is unknown what is on disk; {_suggest_remedy(error)} and start it again: no "
         "acknowledged data is lost"
     )
 
@@ -72,18 +74,22 @@ def convert_read_error(error: sqlite3.Error | UnicodeDecodeError, path: Path) ->
     if isinstance(error, UnicodeDecodeError) or primary_code(error) in _CORRUPTION_CODES:
         return corruption_error(path, f"SQLite cannot read it ({error})")
     return StorageError(
-        f"cannot read {path}: {_describe_cause(error)}; {_suggest_remedy(error)} and start the node again"
+        f"cannot read {path}: {_describe_cause(error, path)}; {_suggest_remedy(error)} and start the node again"
     )
 
 
-def convert_snapshot_error(error: sqlite3.Error | OSError, node_db: Path, target: Path) -> RaftcoordError:
+def convert_snapshot_error(
+    error: sqlite3.Error | OSError | UnicodeDecodeError, node_db: Path, target: Path
+) -> RaftcoordError:
     """Return the error for a failed snapshot: CorruptionError if node.db is damaged, otherwise StorageError."""
-    if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
+    if isinstance(error, UnicodeDecodeError):
+        return convert_read_error(error, node_db)
+    if isinstance(error, sqlite3.Error) and primary_code(error) in _CORRUPTION_CODES:
         return corruption_error(node_db, f"SQLite found it malformed while copying it ({error})")
     # To read node.db, SQLite creates a file next to it.
-    place = node_db if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE else target
+    place = node_db if _cannot_extend_shm(error) else target
     return StorageError(
-        f"the ledger cannot be copied to {target}. {place}: {_describe_cause(error)}; "
+        f"the ledger cannot be copied to {target}. {place}: {_describe_cause(error, place)}; "
         f"{_describe_free_space(place.parent)}. The node continues without it. To get one, {_suggest_remedy(error)}"
     )
 
@@ -115,7 +121,7 @@ def convert_open_errors(path: Path) -> Iterator[None]:
 
 def _make_open_error(error: sqlite3.Error | OSError, path: Path) -> StorageError:
     return StorageError(
-        f"cannot open {path}: {_describe_cause(error)}; {_describe_free_space(path.parent)}. Nothing is lost; "
+        f"cannot open {path}: {_describe_cause(error, path)}; {_describe_free_space(path.parent)}. Nothing is lost; "
         f"{_suggest_remedy(error)} and start the node again"
     )
 
@@ -127,9 +133,11 @@ def _make_access_error(path: Path, why: str) -> ConfigError:
     )
 
 
-def _describe_cause(error: sqlite3.Error | OSError) -> str:
-    if _is_disk_full(error):
+def _describe_cause(error: sqlite3.Error | OSError, path: Path) -> str:
+    if _is_disk_full(error) or (_cannot_extend_shm(error) and _read_free_bytes(path.parent) == 0):
         return "the disk, a quota or a file size limit is full"
+    if _cannot_extend_shm(error):
+        return "the disk does not accept writes (SQLITE_IOERR_SHMSIZE)"
     if isinstance(error, sqlite3.Error):
         return f"{error} ({getattr(error, 'sqlite_errorname', type(error).__name__)})"
     return str(error)
@@ -137,20 +145,32 @@ def _describe_cause(error: sqlite3.Error | OSError) -> str:
 
 def _is_disk_full(error: sqlite3.Error | OSError) -> bool:
     if isinstance(error, sqlite3.Error):
-        return getattr(error, "sqlite_errorcode", 0) in _DISK_FULL_CODES
+        return primary_code(error) == sqlite3.SQLITE_FULL
     return error.errno in NO_SPACE
+
+
+def _cannot_extend_shm(error: sqlite3.Error | OSError) -> bool:
+    """Return whether SQLite could not extend node.db-shm. It uses one code for a full, read-only or failing disk."""
+    return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE
 
 
 def _suggest_remedy(error: sqlite3.Error | OSError) -> str:
     if _is_disk_full(error):
         return "make room there"
+    if _cannot_extend_shm(error):
+        return "make sure that the disk has room and is not read-only (`dmesg`)"
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
         return "close the other program that has the file open"
     return "look for disk errors (`dmesg`) and limits (`ulimit -f`), repair them"
 
 
 def _describe_free_space(directory: Path) -> str:
+    free = _read_free_bytes(directory)
+    return "the free space on its disk is unknown" if free is None else f"{free:,} bytes are free on its disk"
+
+
+def _read_free_bytes(directory: Path) -> int | None:
     try:
-        return f"{shutil.disk_usage(directory).free:,} bytes are free on its disk"
+        return shutil.disk_usage(directory).free
     except OSError:
-        return "the free space on its disk is unknown"
+        return None

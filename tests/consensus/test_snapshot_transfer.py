@@ -103,7 +103,9 @@ def run_with_sender(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict
             receivers = {3: Receiver(), 4: Receiver()}
             peers: Any = SimpleNamespace(connection=receivers.get, name_of=lambda node: "n3")
             await test(
-                db, SnapshotSender(db, tmp_path / "n1", "n1", peers, NodeBounds(copy_chunk_bytes=1_000)), receivers
+                db,
+                SnapshotSender(db, tmp_path / "n1", "n1", peers, NodeBounds(copy_chunk_bytes=1_000), pytest.fail),
+                receivers,
             )
 
     asyncio.run(within())

@@ -136,6 +136,7 @@ class LocalConsensus:
         return term, () if command is None else (command,)
 
     awaits_founding = False
+    is_corrupt = False
 
     def allow_founding(self) -> None:
         pass

@@ -112,6 +112,7 @@ FIRING = {
     "RaftcoordInDoubt": 'raftcoord_refused_requests_total{error="InDoubt"} 0+1x20',
     "RaftcoordOpenTooLong": "raftcoord_open_oldest_age_seconds 61",
     "RaftcoordDamage": "raftcoord_damages 1",
+    "RaftcoordLedgerCorrupt": "raftcoord_ledger_corrupt 1",
     "RaftcoordSlowDisk": 'raftcoord_sync_seconds_bucket{le="0.1"} 0 raftcoord_sync_seconds_bucket{le="1"} 0+9x20'
     ' raftcoord_sync_seconds_bucket{le="+Inf"} 0+9x20',
     "RaftcoordDiskFull": "raftcoord_disk_free_bytes 1e9",

@@ -80,6 +80,10 @@ def test_read_and_copy_errors_are_classified_by_code() -> None:
 )
 def test_snapshot_error_names_full_disk(fault: int, full: Path) -> None:
     """SQLite creates a file next to node.db even when it only reads."""
-    assert f"{full}: the disk, a quota" in str(
-        convert_snapshot_error(sqlite_error(fault), PATH, Path("/backups/copy.db"))
-    )
+    assert f"{full}: the disk" in str(convert_snapshot_error(sqlite_error(fault), PATH, Path("/backups/copy.db")))
+
+
+def test_read_only_disk_is_not_called_full() -> None:
+    with pytest.raises(StorageError, match="read-only") as raised, convert_open_errors(PATH):
+        raise sqlite_error(sqlite3.SQLITE_IOERR_SHMSIZE)
+    assert "full" not in str(raised.value)

@@ -179,7 +179,8 @@ def test_damage_rewritten_by_sqlite_is_detected(tmp_path: Path) -> None:
         row = node_db.index(txid(100), row + 1)
     flip(tmp_path / "node.db", row + len(txid(100)) - 1, 6)
     db.write(write(changes=puts(decision(101, outstanding=()))))
-    assert db.decision(txid(100)) is None, "SQLite had the page in memory"
+    with pytest.raises(CorruptionError, match="its table and its index differ"):
+        db.decision(txid(100))
     db.close()
     assert isinstance(refused(tmp_path), CorruptionError)
 

@@ -10,13 +10,14 @@ files that ``write`` did not create.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import shutil
 import tempfile
 import time
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -31,13 +32,15 @@ from raftcoord.storage import files
 from raftcoord.storage.directory import check_free_space, is_in_use
 from raftcoord.storage.errors import NO_SPACE, convert_open_errors
 from raftcoord.storage.schema import sync_file
-from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
+from raftcoord.storage.snapshot import SnapshotInfo, check_rows, check_snapshot, write_snapshot
 
 FORMAT: Final = 1
 _MANIFEST_FILE: Final = "backup.json"
 _LEDGER_FILE: Final = "ledger.db"
 _MANIFEST_BYTES_MAX: Final = 64 << 10
 _ARCHIVE_ERRORS: Final = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, RuntimeError, ValueError)
+
+log: Final = logging.getLogger("raftcoord.storage")
 
 
 class Manifest(NamedTuple):
@@ -63,10 +66,13 @@ class Manifest(NamedTuple):
         return SnapshotInfo(self.index, self.term, self.bytes, self.crc32)
 
 
-def write(directory: Path, target: Path) -> tuple[Manifest, int]:
+def write(
+    directory: Path, target: Path, *, rescue: bool = False, warn: Callable[[str], None] = log.warning
+) -> tuple[Manifest, int]:
     """Back up a node's ledger from ``directory`` to the new file ``target``. The node may be running.
 
-    Returns the manifest and the time of the newest decision in the backup (``newest_decision_ms``).
+    Returns the manifest and the time of the newest decision in the backup (``newest_decision_ms``). ``rescue`` and
+    ``warn`` are passed to ``write_snapshot``.
 
     Raises ConfigError if there is no node or ``target`` exists, StorageError if the disk fails, and CorruptionError.
     """
@@ -85,8 +91,12 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
         _check_free_space(directory / files.DB_FILE, target.absolute().parent)
         with scratch_directory(target.absolute().parent, f".raftcoord-backup-{owner.uuid.hex()}-") as place:
             copy = place / _LEDGER_FILE
-            info = write_snapshot(directory / files.DB_FILE, copy, owner.cluster_name)
-            head = check_snapshot(copy, info, cluster_name=owner.cluster_name, cluster="")
+            info = write_snapshot(directory / files.DB_FILE, copy, owner.cluster_name, rescue=rescue, warn=warn)
+            try:
+                head = check_snapshot(copy, info, cluster_name=owner.cluster_name, cluster="")
+            except CorruptionError:
+                check_rows(directory / files.DB_FILE)  # its error names the node, if the damage comes from there
+                raise
             if not head.cluster:
                 raise ConfigError(
                     f"the cluster of node {owner.node} has not been created yet, so there is nothing to back up"

@@ -384,6 +384,11 @@ class Metrics(Collector):
             if ahead_ms is not None:
                 ahead.add_metric([name], ahead_ms / 1000)
         yield ahead
+        yield _gauge(
+            "raftcoord_ledger_corrupt",
+            "1 if the node has found damage in its node.db",
+            self._facts.status["ledger_corrupt"],
+        )
         with suppress(OSError):
             free = shutil.disk_usage(self._data_dir).free
             yield _gauge("raftcoord_disk_free_bytes", "Free space on the disk with the node's data", free)

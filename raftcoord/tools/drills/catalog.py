@@ -195,6 +195,12 @@ _BUILT_IN_DRILLS: Final = (
         ("bit-flip",),
     ),
     Drill(
+        "damaged-leader",
+        "the running leader's ledger loses a row while a follower is away",
+        "A leader whose ledger is damaged does not copy it to another node, and lets a healthy node lead.",
+        ("damaged-leader",),
+    ),
+    Drill(
         "swapped-data",
         "two nodes are started on each other's data",
         "A node refuses to start with the data of another node.",

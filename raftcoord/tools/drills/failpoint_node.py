@@ -56,6 +56,14 @@ class Failpoints:
         self._committed.clear()
         self._config = read_failpoints(self._directory, self._name)
 
+    def make_bounds(self) -> NodeBounds:
+        """Return the limits with which the node starts."""
+        if self._config.short_log:
+            return NodeBounds(
+                retire_every_ms=RETIRE_INTERVAL_MS, log_tail_entries=100, log_compact_slack=30, wal_pages=32
+            )
+        return NodeBounds(retire_every_ms=RETIRE_INTERVAL_MS)
+
     def wall_ms(self, real_ms: int) -> int:
         """Return the wall-clock time with the configured offset applied."""
         return real_ms + self._config.clock_ms
@@ -111,7 +119,7 @@ def run(arguments: list[str]) -> int:
     env = Env.real()
     real_ms: Final = env.wall_ms
     env = dataclasses.replace(env, wall_ms=lambda: failpoints.wall_ms(real_ms()))
-    bounds = NodeBounds(retire_every_ms=RETIRE_INTERVAL_MS)
+    bounds = failpoints.make_bounds()
     return main(arguments, Overrides(env, failpoints, bounds=bounds, disk=SlowJournalDisk(failpoints.sync_delay_s)))
 
 

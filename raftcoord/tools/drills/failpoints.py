@@ -47,11 +47,13 @@ class FailpointConfig(NamedTuple):
         point: The point at which the node kills itself, if any.
         clock_ms: The clock offset. A positive value sets the clock ahead.
         sync_ms: The extra delay for each journal fsync.
+        short_log: Whether the node compacts its log and runs checkpoints within seconds. This applies at its start.
     """
 
     point: NodeCrashPoint | None = None
     clock_ms: int = 0
     sync_ms: int = 0
+    short_log: bool = False
 
 
 class CrashPointHit(NamedTuple):

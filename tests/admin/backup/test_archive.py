@@ -138,8 +138,8 @@ def test_backup_newest_decision_time_ignores_decisions_after_copy(
     made(config, "n1", entries=1)
     make = archive.write
 
-    def while_one_is_decided(directory: Path, target: Path) -> tuple[archive.Manifest, int]:
-        result = make(directory, target)
+    def while_one_is_decided(directory: Path, target: Path, **options: Any) -> tuple[archive.Manifest, int]:
+        result = make(directory, target, **options)
         with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
             ledger = load_ledger(db.load())
             ledger.apply(Decide(TxId.new(NOW_MS), Verdict.COMMIT, (), "", "", NOW_MS), 1, 3)

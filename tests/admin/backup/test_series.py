@@ -14,8 +14,11 @@ from click.testing import CliRunner
 from raftcoord.admin.backup import archive, series
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.storage.schema import PAGE_BYTES
+from raftcoord.tools.drills.pages import hide_last_row, iter_pages
 from raftcoord_cli.main import main
 from tests.admin.backup.node_data import CLUSTER, made
+from tests.storage.damage import flip
 
 OTHER = "ffeeddccbbaa0011"
 
@@ -112,3 +115,25 @@ def test_restore_refuses_an_unclear_choice(config: Config, backups: Path) -> Non
     other.write_text("damaged")
     assert f"{other} cannot be read" in refusal()
     assert f"{other.rename(backups / 'ledger-1')} cannot be read" in refusal()
+
+
+@pytest.mark.parametrize("damage", ["hidden row", "changed row"])
+def test_backup_of_damaged_ledger_fails_and_names_the_node(config: Config, backups: Path, damage: str) -> None:
+    earlier = back_up(config, "n1", backups, 3)
+    node_db = config.node("n1").data_dir / "node.db"
+    if damage == "hidden row":
+        hide_last_row(node_db, "decisions")
+    else:
+        flip(node_db, next(iter_pages(node_db, "decisions")) + PAGE_BYTES - 1, 0)
+    code, error = run(config, "backup", backups, "--node", "n1", "--keep-days", 2)
+    assert code != 0
+    assert "raftcoord node replace n1" in str(error)
+    assert list(backups.iterdir()) == [earlier]
+
+
+def test_rescue_copies_the_rows_and_keeps_earlier_backups(config: Config, backups: Path) -> None:
+    earlier = back_up(config, "n1", backups, 3)
+    hide_last_row(config.node("n1").data_dir / "node.db", "decisions_by_flags")
+    code, rescued = run(config, "backup", backups, "--node", "n1", "--keep-days", 2, "--rescue")
+    assert (code, rescued["ledger_corrupt"]) == (0, True)
+    assert rescued["crc32"] == run(config, "restore", earlier, "--check")[1]["crc32"]

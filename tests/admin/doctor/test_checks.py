@@ -232,6 +232,14 @@ def test_lagging_node_is_reported(behind: int, verdict: str | None) -> None:
     assert found == ([verdict] if verdict else [])
 
 
+@pytest.mark.parametrize(("is_voter", "advice"), [(True, "replace this node's data"), (False, "keep the data")])
+def test_damaged_ledger_is_reported(is_voter: bool, advice: str) -> None:
+    damaged = told("leader", peers={"n2": link() | {"voter": is_voter}}) | {"ledger_corrupt": True}
+    row = having(nodes.check_statuses({"n1": damaged, "n2": told()}), "node n1", "node.db")
+    assert row.verdict is Severity.ERROR
+    assert advice in row.fix
+
+
 def test_waiting_node_lists_peers_to_start() -> None:
     waiting = told("waiting", peers={"n1": link(up=False, awaited=True), "n2": link()})
     row = having(nodes.check_statuses({"n1": Unavailable("x"), "n2": told(), "n3": waiting}), "node n3", "takes part")

@@ -36,7 +36,7 @@ from raftcoord.node import handlers, main
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.retention import HorizonAdvancer
 from raftcoord.node.transactions import RunningTransaction
-from raftcoord.storage import files
+from raftcoord.storage import files, snapshot
 from raftcoord.storage.journal import JournalDisk
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.watermark import INITIAL_POSITION
@@ -187,6 +187,11 @@ def wipe_on_corruption() -> None:
     NodeDb.open = open_or_begin  # type: ignore[method-assign, assignment]
 
 
+def skip_check_of_copy() -> None:
+    """Send a snapshot without comparing the ledger with its index."""
+    snapshot.find_structural_damage = lambda connection, database: ""
+
+
 def ignore_sync_mark() -> None:
     """Ignore the stored mark of the journal's last synced position."""
     files.read_watermark = lambda directory: INITIAL_POSITION
@@ -247,6 +252,7 @@ BUGS: dict[str, Callable[[], None]] = {
     "vote-for-all-who-ask": disable_pre_vote,
     "stand-after-a-pause": campaign_after_pause,
     "start-anew-on-damage": wipe_on_corruption,
+    "copy-without-a-check": skip_check_of_copy,
     "forget-the-mark": ignore_sync_mark,
     "elect-once": elect_once,
     "tell-a-branch-the-opposite": deliver_wrong_verdict,

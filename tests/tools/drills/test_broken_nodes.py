@@ -148,6 +148,14 @@ CASES = (
         "give-all-one-token", "locks", "fence", "overwritten by a late holder", rounds=4, rate=10, nightly=True
     ),
     InjectedBug("start-anew-on-damage", "torn-journal", "damage not seen", "was cut off in the middle", nightly=True),
+    InjectedBug(
+        "copy-without-a-check",
+        "damaged-leader",
+        "damage not seen",
+        "has copied",
+        module=failpoints.MODULE,
+        nightly=True,
+    ),
     InjectedBug("forget-the-mark", "lost-sync", "damage not seen", "which its disk had acknowledged", 5, nightly=True),
     InjectedBug(
         "take-slow-for-lost",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftcoord.tools.drills.failpoints import NodeCrashPoint
-from raftcoord.tools.drills.faults import clients, failpoints, links, nodes, storage
+from raftcoord.tools.drills.faults import clients, failpoints, ledger, links, nodes, storage
 from raftcoord.tools.drills.faults.record import DrillFault
 from raftcoord.tools.drills.user_nodes import KILL, PAUSE, RESUME, START, STOP
 
@@ -135,6 +135,14 @@ _ALL_FAULTS: Final = (
         alone=True,
     ),
     DrillFault("bit-flip", "one bit of a follower's journal is wrong", storage.flip_bit, needs_peers=True, alone=True),
+    DrillFault(
+        "damaged-leader",
+        "the running leader's ledger loses a row while a follower is away",
+        ledger.damage_running_leader,
+        needs_peers=True,
+        alone=True,
+        rigged=True,
+    ),
     DrillFault(
         "swapped-data", "two nodes are started on each other's data", storage.swap_data, needs_peers=True, alone=True
     ),
