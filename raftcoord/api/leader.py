@@ -67,6 +67,12 @@ def find_leader(statuses: Mapping[str, Any]) -> Leader | None:
     return max(leaders, key=lambda leader: leader.term, default=None)
 
 
+def find_unreachable_leader(statuses: Mapping[str, Any]) -> str | None:
+    """Return the name of a node that has not responded, although a responding node follows it."""
+    followed = (status.get("leader") for status in statuses.values() if isinstance(status, dict))
+    return next((name for name in followed if name and not isinstance(statuses.get(name), dict)), None)
+
+
 def find_non_voting_nodes(statuses: Mapping[str, Any]) -> dict[str, str]:
     """Return the reachable nodes that cannot vote, as a mapping from name to reason.
 

@@ -413,7 +413,7 @@ class Consensus:
 
         Halting instead could cost the quorum, because the peer that needs the snapshot cannot acknowledge entries yet.
         """
-        if self.is_leader and self.members is not None and len(self.members.voters) > 1:
+        if self.is_leader and self._has_other_voters:
             successors = self._peers.peers_supporting(LEADER_TRANSFER_VERSION)
             self._group.leave(successors, self._loop.time() + self._group.raft.response_timeout_s(self._group.node))
             self._host.wake()
@@ -586,9 +586,26 @@ class Consensus:
 
     @property
     def leader(self) -> NodeName | None:
-        """The leader's name if it is this node or is connected, otherwise None."""
+        """The leader's name if it is this node or is connected, otherwise None.
+
+        A node whose disk hangs has no leader, so that it refuses submits and its clients use other nodes.
+        """
         leader = self._group.reachable_leader
-        return None if leader is None else self._peers.name_of(leader)
+        return None if leader is None or self._is_stalled else self._peers.name_of(leader)
+
+    @property
+    def disk_hang_s(self) -> float:
+        """How long the current write has been hanging (s), or 0."""
+        return self._host.hang_s
+
+    @property
+    def _is_stalled(self) -> bool:
+        """Whether the group cannot step, while other voters may have elected a new leader."""
+        return self._host.hang_s > 0 and self._has_other_voters
+
+    @property
+    def _has_other_voters(self) -> bool:
+        return self.members is not None and bool(self.members.voters - {self._group.node})
 
     @property
     def term(self) -> int:
@@ -631,7 +648,7 @@ class Consensus:
             return "removed"
         if not self._group.raft.is_voter and self.members is not None:
             return "learner" if self._group.raft.is_member else "removed"
-        return self._group.raft.role
+        return "follower" if self._is_stalled else self._group.raft.role
 
     @property
     def members(self) -> Members | None:

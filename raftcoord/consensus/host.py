@@ -15,6 +15,7 @@ repeated, because it is unknown which part of the data is on disk.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -24,6 +25,11 @@ from raftcoord.consensus.group import Group
 from raftcoord.consensus.sync_thread import DiskExecutor
 from raftcoord.storage.write import Write
 from raftcoord.telemetry.events import Applied, Applying, Observers, Sending, Synced, Syncing, Turned, Turning
+
+log: Final = logging.getLogger("raftcoord.consensus")
+
+HANG_S: Final = 5.0
+"""The duration after which a write counts as hanging (s)."""
 
 _NEVER: Final = float("inf")
 
@@ -107,6 +113,9 @@ class Host:
         self.running = False
         self.busy = False
         """Whether the disk is being written. The group must not step until that is done."""
+        self.hang_s = 0.0
+        """The duration of the current write (s) once it exceeds HANG_S, and otherwise 0."""
+        self._write_began_at = _NEVER
         self._write = write
         self._transport = transport
         self._owner = owner
@@ -158,6 +167,7 @@ class Host:
         self._timer = None
         now = self._loop.time()
         if self.busy:
+            self._check_for_hang(now)
             try:
                 self.group.expire(now)
                 self._owner.expire(now)
@@ -173,6 +183,16 @@ class Host:
         if self.running:
             self.stop()
             self._owner.on_halted(error)
+
+    def _check_for_hang(self, now: float) -> None:
+        if now - self._write_began_at > HANG_S:
+            if not self.hang_s:
+                log.error(
+                    "this node's disk hangs: a write has taken over %g s, and the node cannot record decisions until "
+                    "it ends. Look for disk errors (`dmesg`)",
+                    HANG_S,
+                )
+            self.hang_s = now - self._write_began_at
 
     def _set_timer(self, now: float) -> None:
         """Schedule ``on_timer`` for the next due iteration, unless an earlier timer is already set."""
@@ -289,6 +309,7 @@ class Host:
 
     def _write_in_thread(self, store: Callable[[], Any], then: Callable[[float], None]) -> None:
         self.busy = True
+        self._write_began_at = self._loop.time()
         self._runner.run(store, lambda _, error: self._on_write_done(then, error))
 
     def _on_write_done(self, then: Callable[[float], None], error: BaseException | None) -> None:
@@ -330,5 +351,9 @@ class Host:
         self._run_iteration()
 
     def _mark_idle(self) -> None:
+        if self.hang_s:
+            log.warning("this node's disk responds again, after %.0f s", self.hang_s)
+        self.hang_s = 0.0
+        self._write_began_at = _NEVER
         self.busy = False
         self._idle.set()

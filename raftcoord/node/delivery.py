@@ -190,7 +190,7 @@ class _DeliveryQueue:
 
     def _send_ready(self) -> None:
         while (queue := self._select_queue()) and self.in_flight < self._bounds.deliveries_in_flight_max:
-            session = self._delivery.sessions.pick(self._name)
+            session = self._delivery.sessions.pick(self._name, for_outcome=True)
             if session is None:
                 return
             outcome = queue.popleft()
@@ -217,11 +217,13 @@ class _DeliveryQueue:
         events = self._delivery.events
         if events.transactions_wanted:
             events.emit(Delivering(outcome.txid, self._name, outcome.verdict))
-        session.endpoint.finish(outcome.txid, outcome.verdict, partial(self._on_response, outcome, outcome.attempt))
+        session.endpoint.finish(
+            outcome.txid, outcome.verdict, partial(self._on_response, session, outcome, outcome.attempt)
+        )
 
     def _on_timeout(self, outcome: _PendingDelivery) -> None:
         """Handle a response timeout by sending the outcome to another instance, if there is one."""
-        other = self._delivery.sessions.pick(self._name, but=outcome.session)
+        other = self._delivery.sessions.pick(self._name, but=outcome.session, for_outcome=True)
         if other is None or (other.has_outage and outcome.session is not None and not outcome.session.has_outage):
             outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
             return
@@ -239,7 +241,14 @@ class _DeliveryQueue:
 
     # -- answers --------------------------------------------------------------------------------------------------
 
-    def _on_response(self, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None) -> None:
+    def _on_response(
+        self, session: ParticipantSession, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None
+    ) -> None:
+        session.responsive_at = self._timers.time()
+        if failure is None:
+            session.failed_outcomes.end()
+        elif (outcome.verdict, failure.code) not in _DAMAGE_RESPONSES:
+            session.failed_outcomes.add(self._timers.time())
         if self.pending.get(outcome.txid) is not outcome:
             return
         if failure is None:

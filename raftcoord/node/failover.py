@@ -57,6 +57,7 @@ class PrepareRequest:
         session.endpoint.prepare(self._txid, self._payload, timeout_ms, partial(self._on_vote, session), self._is_call)
 
     def _on_vote(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
+        self._record_answer(session, vote)
         if isinstance(vote, VoteUnknown):
             self._unknown += (vote,)
         elif vote.kind is VoteKind.YES:
@@ -68,6 +69,14 @@ class PrepareRequest:
         if self._unknown and isinstance(vote, Vote):
             vote = self._unknown[0]._replace(refusal=vote if vote.kind is VoteKind.NO else None)
         self._voted(vote)
+
+    def _record_answer(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
+        """Update the facts by which instances are chosen. A refusal is neither a failure nor a sign of recovery."""
+        session.responsive_at = self._time()
+        if isinstance(vote, Vote) and vote.kind is not VoteKind.NO:
+            session.failed_prepares.end()
+        elif vote.cause is AbortCause.PARTICIPANT_FAILED and not session.has_outage:  # it reports an outage's end
+            session.failed_prepares.add(self._time())
 
     def _try_other_instance(self, failed: ParticipantSession) -> bool:
         if not (failed.endpoint.gone or failed.has_outage) or len(self._unknown) >= UNKNOWN_VOTES_MAX:

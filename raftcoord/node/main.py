@@ -31,6 +31,7 @@ from raftcoord.node.preflight import check_machine
 from raftcoord.node.trust import Authenticator
 from raftcoord.processes import daemon
 from raftcoord.processes.readiness import ProgressReporter
+from raftcoord.rpc.server import limit_accept_errors
 from raftcoord.storage import known_members, started
 from raftcoord.storage.files import read_stored_members
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
@@ -307,6 +308,7 @@ async def _serve(
     no_founding: bool,
 ) -> None:
     loop = asyncio.get_running_loop()
+    limit_accept_errors()
     stop_requested = asyncio.Event()
 
     def reload() -> None:  # only runs during an await, after the variables below are assigned

@@ -39,6 +39,10 @@ class ReplicatedLedger(Protocol):
         """Whether this node has found damage in its node.db since it started."""
 
     @property
+    def disk_hang_s(self) -> float:
+        """How long the current write has been hanging (s), or 0."""
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node considers itself the leader."""
 

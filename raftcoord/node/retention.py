@@ -113,7 +113,7 @@ class HorizonAdvancer:
 
     def _update_target(self) -> None:
         self._timers.call_after(self._bounds.retire_every_ms, self._update_target)
-        if not self._replica.is_leader:
+        if not self._replica.is_leader or self._replica.disk_hang_s:  # during a hang, the clocks are not compared
             return
         if not self.is_clock_in_sync():
             log.warning(

@@ -1,8 +1,8 @@
 """The participants that are connected to a node.
 
 Several instances can serve one participant name if they share its state. ``Sessions.pick`` returns the one with the
-fewest open requests, and avoids those that report an outage. A participant cannot have the name of a resource in
-cluster.yaml, because the resolver finishes the branches of resources.
+fewest open requests, and avoids those that report an outage, fail or have stopped answering. A participant cannot have
+the name of a resource in cluster.yaml, because the resolver finishes the branches of resources.
 """
 
 from __future__ import annotations
@@ -20,6 +20,15 @@ from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import Payload, TxId, Verdict, Vote
 
 log: Final = logging.getLogger("raftcoord.node")
+
+SILENCE_S: Final = 5.0
+"""An instance is avoided once it has had open requests for this long without answering any (s)."""
+
+_AVOIDANCE_S: Final = (0.0, 0.05, 0.25, 1.0)
+"""How long an instance is avoided after its first, second, third, and each later failure in a row (s).
+
+A single failure usually comes from the payload. Avoiding every such instance would leave healthy ones idle.
+"""
 
 
 class VoteUnknown(NamedTuple):
@@ -82,10 +91,41 @@ class Endpoint(Protocol):
         """Close the connection."""
 
 
+class FailureStreak:
+    """An instance's failures since its last success.
+
+    An instance that fails at once has no open requests, so without this record it would look idle.
+    """
+
+    __slots__ = ("_count", "avoided_until")
+
+    def __init__(self) -> None:
+        self._count = 0
+        self.avoided_until = 0.0
+        """The time until which other instances are preferred (s), or 0. Afterwards, they are preferred on ties."""
+
+    def add(self, now: float) -> None:
+        self.avoided_until = now + _AVOIDANCE_S[min(self._count, len(_AVOIDANCE_S) - 1)]
+        self._count += 1
+
+    def end(self) -> None:
+        self._count = 0
+        self.avoided_until = 0.0
+
+
 class ParticipantSession:
     """A connected instance of the participant ``name``."""
 
-    __slots__ = ("endpoint", "has_outage", "identity", "instance", "name")
+    __slots__ = (
+        "endpoint",
+        "failed_outcomes",
+        "failed_prepares",
+        "has_outage",
+        "identity",
+        "instance",
+        "name",
+        "responsive_at",
+    )
 
     def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str) -> None:
         self.name = name
@@ -95,6 +135,11 @@ class ParticipantSession:
         """The identity of the participant's durable state: 32 hex digits, or "" if it has none."""
         self.has_outage = False
         """Whether the instance's last report described an outage of its store."""
+        # These are separate, because an instance whose confirm is broken still votes yes.
+        self.failed_prepares: Final = FailureStreak()
+        self.failed_outcomes: Final = FailureStreak()
+        self.responsive_at = 0.0
+        """When the instance last answered a request, or had no open one (s)."""
 
 
 OnConnected = Callable[[ParticipantSession | None], None]
@@ -216,10 +261,13 @@ class Sessions:
             if report.reporter == 2 * session.instance:  # a reporter id is twice as long as an instance id
                 session.has_outage = bool(report.trouble)
 
-    def pick(self, name: str, *, but: ParticipantSession | None = None) -> ParticipantSession | None:
+    def pick(
+        self, name: str, *, but: ParticipantSession | None = None, for_outcome: bool = False
+    ) -> ParticipantSession | None:
         """Return the least loaded live session of ``name`` other than ``but``, or None.
 
-        A session with an outage is returned only if all of these sessions have one.
+        Sessions that have an outage, have stopped answering, or keep failing are returned only if there is no better
+        one. ``for_outcome`` selects whether failed outcomes or failed prepares count.
         """
         sessions = self._by_name.get(name)
         if sessions is None:
@@ -228,7 +276,17 @@ class Sessions:
             only = sessions[0]
             return None if only.endpoint.gone or only is but else only
         live = [session for session in sessions if not session.endpoint.gone and session is not but]
-        return min(live, key=lambda session: (session.has_outage, session.endpoint.waiting), default=None)
+        now = self._timers.time()
+        for session in live:
+            if not session.endpoint.waiting:
+                session.responsive_at = now
+
+        def rank(session: ParticipantSession) -> tuple[bool, bool, bool, int, float]:
+            avoided_until = (session.failed_outcomes if for_outcome else session.failed_prepares).avoided_until
+            is_silent = now - session.responsive_at > SILENCE_S
+            return session.has_outage, is_silent, now < avoided_until, session.endpoint.waiting, avoided_until
+
+        return min(live, key=rank, default=None)
 
     def live_sessions(self, name: str) -> list[ParticipantSession]:
         """Return the live sessions of ``name``."""

@@ -147,7 +147,10 @@ def _start_lookup(host: str, port: int) -> Future[list[Address]]:
         except Exception as error:
             lookup.set_exception(error)
 
-    threading.Thread(target=look_up, name=f"look up {host}", daemon=True).start()
+    try:
+        threading.Thread(target=look_up, name=f"look up {host}", daemon=True).start()
+    except (RuntimeError, MemoryError) as error:  # as after any failed lookup, the last working address is used
+        lookup.set_exception(socket.gaierror(socket.EAI_AGAIN, f"no thread can be started for the lookup: {error!r}"))
     return lookup
 
 

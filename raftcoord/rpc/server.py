@@ -145,6 +145,24 @@ def _cap_by_file_limit(connections_max: int) -> int:
     return min(connections_max, max(8, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2))
 
 
+def limit_accept_errors() -> None:
+    """Limit the lines that the running loop logs when the process has no file descriptors left.
+
+    By default, asyncio logs a traceback for each place in a port's backlog, every second.
+    """
+
+    def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        if "socket" in context and isinstance(error, OSError):
+            limited_log.error("a port cannot accept connections: %s; check the process's limits (`ulimit -n`)", error)
+        else:
+            loop.default_exception_handler(context)
+
+    running = asyncio.get_running_loop()
+    limited_log = RateLimitedLogger(log, running.time)
+    running.set_exception_handler(handle)
+
+
 async def listen(
     host: str,
     port: int,

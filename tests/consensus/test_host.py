@@ -218,6 +218,30 @@ def test_leader_clock_jump_shifts_all_offsets(tmp_path: Path) -> None:
 # -- the one rule -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("nodes", "role"), [(1, "leader"), (3, "follower")])
+def test_leader_reports_its_hanging_disk(
+    tmp_path: Path, nodes: int, role: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("raftcoord.consensus.host.HANG_S", 0.2)
+
+    async def test(cluster: Cluster) -> None:
+        runners = {name: HeldRunner() for name in cluster.names}
+        for name, runner in runners.items():
+            await cluster.start(name, runner=runner)
+        name = await cluster.leader()
+        node, runner = cluster.nodes[name], runners[name]
+        runner.held = True
+        cluster.decide(name)
+        await async_until(lambda: node.disk_hang_s, "the hang to be noticed")
+        assert (node.position().role, node.leader) == (role, name if nodes == 1 else None)
+        runner.held = False
+        runner.release()
+        await async_until(lambda: node.leader and not node.disk_hang_s, "the node to resume")
+        assert caplog.text.count("disk hangs") == caplog.text.count("disk responds again") == 1
+
+    run(tmp_path, test, nodes, start=False)
+
+
 def test_nothing_is_acknowledged_before_sync(tmp_path: Path) -> None:
     """While the followers' syncs are held, only the leader has the entry on disk, which is not a majority."""
 

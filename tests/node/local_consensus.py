@@ -137,6 +137,7 @@ class LocalConsensus:
 
     awaits_founding = False
     is_corrupt = False
+    disk_hang_s = 0.0
 
     def allow_founding(self) -> None:
         pass

@@ -177,3 +177,13 @@ async def test_slow_outcome_does_not_move_to_instance_with_outage() -> None:
         second.speak(True)
         await response
         assert not first.heard
+
+
+async def test_outcomes_avoid_an_instance_that_fails_them() -> None:
+    """Its yes votes do not count as a recovery."""
+    async with serving_one() as served:
+        first, second = await join(served, YES, YES)
+        first.script["commit"] = FAILED
+        for _ in range(3):
+            await (await begin(served, "submit", new_txid()))
+        assert (len(first.heard), len(second.heard)) == (4, 3)

@@ -149,7 +149,7 @@ def test_every_alert_has_firing_samples() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool of Prometheus is not installed")
 def test_alerts_fire_on_their_samples(tmp_path: Path) -> None:
     tests = []
-    for name, samples in FIRING.items():
+    for name, samples in [*FIRING.items(), ("RaftcoordSlowDisk", "raftcoord_disk_hang_seconds 6+60x20")]:
         words = samples.split()
         series = [
             {"series": _of_job(metric), "values": values if "x" in values else f"{float(values):g}+0x20"}

@@ -169,3 +169,18 @@ def test_outage_of_one_instance_fails_no_order(method: str, client: Client, star
     assert second.reserved == ["during"] * 3
     first.is_down = False
     until(lambda: order(client, method, "after") and first.reserved)
+
+
+def test_instance_logs_a_function_that_hangs(
+    client: Client, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(worker, "HANG_WARNING_S", 0.1)
+    stock = Stock(tmp_path)
+    start(stock)
+    assert order(client, "submit", "quick")
+    stock.may_run.clear()
+    try:
+        outcome = client.submit({"stock": "hangs"}, timeout=0.5)
+        until(lambda: f"has not finished the prepare of transaction {outcome.txid}" in caplog.text)
+    finally:
+        stock.may_run.set()

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -129,6 +130,16 @@ def test_failed_lookup_falls_back_to_last_address(names: NameServer, way: str, m
         assert names.asked == 3, "a lookup that takes long continues, and no second one begins"
 
     run(way, work)
+
+
+def test_failed_thread_start_falls_back_to_last_address(names: NameServer) -> None:
+    async def work(port: int) -> None:
+        names.ports = [port]
+        assert await greet("asyncio", 5) == "n1"
+        with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread")):
+            assert await greet("asyncio", 5) == "n1"
+
+    run("asyncio", work)
 
 
 @pytest.mark.parametrize("way", WAYS)

@@ -10,6 +10,7 @@ import urllib.request
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -160,3 +161,9 @@ def test_participant_run_serves_metrics_until_stopped(tmp_path: Path) -> None:
                 assert await asyncio.to_thread(running.wait, 20) == 0
 
     asyncio.run(test())
+
+
+def test_port_answers_while_no_thread_can_start() -> None:
+    tally = BranchTally("bank", set, lambda: 0)
+    with served(HERE, [tally]) as port, mock.patch("threading.Thread.start", side_effect=MemoryError):
+        assert scraped(port)

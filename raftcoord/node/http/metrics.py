@@ -385,6 +385,9 @@ class Metrics(Collector):
                 ahead.add_metric([name], ahead_ms / 1000)
         yield ahead
         yield _gauge(
+            "raftcoord_disk_hang_seconds", "Duration of a write that hangs, or 0", self._facts.status["disk_hang_s"]
+        )
+        yield _gauge(
             "raftcoord_ledger_corrupt",
             "1 if the node has found damage in its node.db",
             self._facts.status["ledger_corrupt"],

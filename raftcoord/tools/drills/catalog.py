@@ -177,6 +177,13 @@ _BUILT_IN_DRILLS: Final = (
         hold_s=(1.5, 3.0),
     ),
     Drill(
+        "hanging-disk",
+        "a disk write of the leader hangs, while the node stays connected",
+        "A node whose disk hangs stops taking transactions, and resumes when the write ends.",
+        ("hanging-disk",),
+        hold_s=(7.0, 8.0),
+    ),
+    Drill(
         "lost-sync",
         "the disk of a follower has lost its last writes, although it had acknowledged them",
         "A node whose disk has lost acknowledged data refuses to start, even if nothing looks damaged.",

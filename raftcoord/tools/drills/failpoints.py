@@ -20,6 +20,7 @@ from raftcoord.types import State, TxId
 
 MODULE: Final = "raftcoord.tools.drills.failpoint_node"
 _CLAIM_FILE: Final = "point.json"
+_POLL_INTERVAL_S: Final = 0.1
 
 
 class NodeCrashPoint(enum.StrEnum):
@@ -109,12 +110,13 @@ def clear_claim(directory: Path) -> None:
 
 
 class SlowJournalDisk(JournalDisk):
-    """A journal disk that sleeps for ``longer_s()`` seconds after each fsync."""
+    """A journal disk that sleeps for ``longer_s()`` seconds after each fsync. A lower value ends a running sleep."""
 
     def __init__(self, longer_s: Callable[[], float]) -> None:
         self._longer_s = longer_s
 
     def sync(self, descriptor: int) -> None:
         super().sync(descriptor)
-        if longer_s := self._longer_s():
-            time.sleep(longer_s)
+        began_s = time.monotonic()
+        while (left_s := began_s + self._longer_s() - time.monotonic()) > 0:
+            time.sleep(min(left_s, _POLL_INTERVAL_S))

@@ -346,11 +346,14 @@ class SimRunner(DiskExecutor):
         self._rng = rng
         self._point = point
         self.sync_s = sync_s
+        self.hangs_until = 0.0
+        """The virtual time before which no new write begins (s)."""
         self._quick_s = sync_s if quick_share and rng.random() < quick_share else 0.0
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         self._point("after-stage")
-        self._loop.schedule_at(self._loop.now + self._draw_delay_s(), self._process, self._run_write, work, done)
+        begins_at = max(self._loop.now, self.hangs_until) + self._draw_delay_s()
+        self._loop.schedule_at(begins_at, self._process, self._run_write, work, done)
 
     @property
     def can_sync_inline(self) -> bool:

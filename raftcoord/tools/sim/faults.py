@@ -502,6 +502,20 @@ def _stop_instance(run: Nemesis, fault: Fault) -> None:
     run.world.stop_participant(fault.who[0])
 
 
+@_fault_kind("hanging-disk", 1, _draw_early_interval, NODE)
+def _hang_disk(run: Nemesis, fault: Fault) -> None:
+    """A node's disk write hangs, while the node stays connected."""
+    runner = run.world.machines[fault.who[0]].runner
+    if runner is not None:
+        runner.hangs_until = fault.until
+
+
+@_fault_kind("failing-instance", 1, 4.0, INSTANCE)
+def _fail_all_requests(run: Nemesis, fault: Fault) -> None:
+    """One instance of a participant stays connected, but fails every request at once."""
+    run.world.machines[fault.who[0]].fails_until = fault.until
+
+
 @_fault_kind("flapping", 1, _draw_early_interval, needs_several=True, scene=FAILOVERS)
 def _flap_links(run: Nemesis, fault: Fault) -> None:
     """Every client keeps losing random nodes, while one node at a time loses its peers."""

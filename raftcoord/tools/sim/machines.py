@@ -44,6 +44,8 @@ class Machine:
     """The node names in a deliberately wrong cluster.yaml, or None if the file is correct."""
     faulty: bool = False
     """Whether a disk error has been injected, which allows the node to halt."""
+    fails_until: float = 0.0
+    """The virtual time until which the participant fails every request (s)."""
 
     @property
     def is_running(self) -> bool:

@@ -134,6 +134,7 @@ class Nemesis:
         for name in (*world.nodes, *world.serves):
             machine = world.machines[name]
             world.set_clock(name, 0)
+            machine.fails_until = 0.0
             if machine.disk is not None:
                 machine.disk.fault = lambda db, write: None
             if machine.db is not None:

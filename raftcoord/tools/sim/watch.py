@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.errors import StorageError
 from raftcoord.node.node import Node
-from raftcoord.participants.interface import Participant, Prepare, Reply, Request
+from raftcoord.participants.interface import Participant, ParticipantFailed, Prepare, Reply, Request
 from raftcoord.telemetry.events import (
     Applied,
     Applying,
@@ -111,6 +111,8 @@ class WatchedParticipant(Participant):
 
     def __init__(self, name: str, real: Participant, point: CrashPointHook, watcher: InvariantChecker) -> None:
         self.real = real
+        self.is_failing: Callable[[], bool] = lambda: False
+        """Returns whether new requests fail before they reach ``real``."""
         self._state = real.state if isinstance(real, SimHttpParticipant) else real  # the state that the checks inspect
         self._name = name
         self._point = point
@@ -138,6 +140,12 @@ class WatchedParticipant(Participant):
         return found
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
+        if self.is_failing():
+            failure = ParticipantFailed("this instance has no file descriptors left")
+            return [*self._run_watched(()), *((request, failure) for request in batch)]
+        return self._run_watched(batch)
+
+    def _run_watched(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         """Run a batch on the wrapped participant, with a crash point before and after."""
         self._watcher.on_requests_received(self._name, batch)
         if self._state is not self.real:  # a service may finish long before its response arrives

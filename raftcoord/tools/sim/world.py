@@ -214,6 +214,7 @@ class World:
         name = self.serves[machine.name]
         machine.participant = self._participants[name](directory, env)
         watched = WatchedParticipant(name, machine.participant, self._make_crash_hook(process), self.watcher)
+        watched.is_failing = lambda: self.loop.now < machine.fails_until
         addresses = [node.client for node in self.config.nodes]
         machine.worker = Worker(watched, name, addresses, env)
         process.spawn(self._serve(machine.name, machine.worker), "worker")

@@ -240,6 +240,18 @@ def test_damaged_ledger_is_reported(is_voter: bool, advice: str) -> None:
     assert advice in row.fix
 
 
+def test_hanging_disk_is_reported() -> None:
+    answers = {"n1": told("leader"), "n2": told() | {"disk_hang_s": 65.0}}
+    assert having(nodes.check_statuses(answers), "node n2", "disk", "65 s").verdict is Severity.ERROR
+
+
+def test_unreachable_leader_is_not_called_missing() -> None:
+    follower = told() | {"leader": "n1"}
+    rows = nodes.check_statuses({"n1": Unavailable("no answer"), "n2": follower, "n3": follower})
+    assert having(rows, "follow n1").verdict is Severity.ERROR
+    assert "no transaction can be decided" not in str(rows)
+
+
 def test_waiting_node_lists_peers_to_start() -> None:
     waiting = told("waiting", peers={"n1": link(up=False, awaited=True), "n2": link()})
     row = having(nodes.check_statuses({"n1": Unavailable("x"), "n2": told(), "n3": waiting}), "node n3", "takes part")

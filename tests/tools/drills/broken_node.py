@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from raftcoord.consensus import host
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.identity import Identities
 from raftcoord.consensus.membership import MembershipChanges
@@ -192,6 +193,11 @@ def skip_check_of_copy() -> None:
     snapshot.find_structural_damage = lambda connection, database: ""
 
 
+def ignore_hanging_disk() -> None:
+    """Never count a write as hanging."""
+    host.HANG_S = float("inf")
+
+
 def ignore_sync_mark() -> None:
     """Ignore the stored mark of the journal's last synced position."""
     files.read_watermark = lambda directory: INITIAL_POSITION
@@ -253,6 +259,7 @@ BUGS: dict[str, Callable[[], None]] = {
     "stand-after-a-pause": campaign_after_pause,
     "start-anew-on-damage": wipe_on_corruption,
     "copy-without-a-check": skip_check_of_copy,
+    "ignore-a-hang": ignore_hanging_disk,
     "forget-the-mark": ignore_sync_mark,
     "elect-once": elect_once,
     "tell-a-branch-the-opposite": deliver_wrong_verdict,

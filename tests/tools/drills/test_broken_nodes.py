@@ -156,6 +156,7 @@ CASES = (
         module=failpoints.MODULE,
         nightly=True,
     ),
+    InjectedBug("ignore-a-hang", "hanging-disk", "went on", "still accepts", module=failpoints.MODULE, nightly=True),
     InjectedBug("forget-the-mark", "lost-sync", "damage not seen", "which its disk had acknowledged", 5, nightly=True),
     InjectedBug(
         "take-slow-for-lost",

@@ -5,6 +5,7 @@ These faults write failpoint settings (drills/failpoints.py), so the nodes must 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.loops import wait_until
+from raftcoord.consensus.host import HANG_S
 from raftcoord.limits import ClockBounds
 from raftcoord.tools.drills.failpoints import (
     CrashPointHit,
@@ -142,3 +144,27 @@ async def slow_follower_disk(cluster: DrillCluster) -> FaultSteps:
         yield FaultStep(f"each sync of {name}, a follower, takes {SYNC_DELAY_MS} ms longer")
         await check_leader_unchanged(cluster, before, f"only the disk of {name} was slow")
     yield FaultStep(f"the disk of {name} is as fast as before; {before.name} leads as before, in term {before.term}")
+
+
+async def hang_leader_disk(cluster: DrillCluster) -> FaultSteps:
+    """Make a write of the leader hang while its event loop runs. The node must send its clients elsewhere."""
+    leader = await cluster.find_leader()
+    name = leader.name
+
+    async def has_stepped_back() -> bool:
+        status = (await cluster.fetch_node_statuses()).get(name)
+        return status is not None and status["leader"] is None and status["role"] != "leader"
+
+    async with _enable_failpoint(cluster, name, "sync_ms", SYNC_DELAY_MS):
+        await asyncio.sleep(SYNC_DELAY_MS / 1000)
+        await cluster.can_decide(name)  # after a slow sync, the node writes in its disk thread
+        _set_failpoint(cluster, name, sync_ms=_HOUR_MS)
+        yield FaultStep(f"a disk write of {name}, the leader of term {leader.term}, hangs")
+        await cluster.can_decide(name)  # causes a write, even if the drill's rate is low
+        if not await wait_until(has_stepped_back, 2 * HANG_S):
+            raise PromiseBroken("went on", f"the disk of {name} hangs, and it still accepts transactions")
+        if not await cluster.wait_for_decision([other for other in cluster.nodes if other != name]):
+            raise PromiseBroken("stalled", f"only the disk of {name} hangs, and no node decides")
+    if not await cluster.wait_for_decision([name]):
+        raise PromiseBroken("stalled", f"the write of {name} has ended, and the node does not resume")
+    yield FaultStep(f"{name} sent its clients elsewhere; its write has ended, and it takes part again")

@@ -114,6 +114,14 @@ _ALL_FAULTS: Final = (
         rigged=True,
     ),
     DrillFault(
+        "hanging-disk",
+        "a disk write of the leader hangs",
+        failpoints.hang_leader_disk,
+        needs_peers=True,
+        alone=True,
+        rigged=True,
+    ),
+    DrillFault(
         "disk-full",
         "a follower cannot write to its disk",
         storage.fill_disk,
