@@ -57,7 +57,10 @@ class KeyEvidence(NamedTuple):
 
 
 class Judgement(NamedTuple):
-    """A key's state. For UNKNOWN, ``reason`` gives the cause and the operator's next step."""
+    """A key's state.
+
+    For UNKNOWN, and for a commit that may be partial, ``reason`` gives the cause and the operator's next step.
+    """
 
     state: KeyState
     reason: str = ""
@@ -76,6 +79,23 @@ def judge_key(evidence: KeyEvidence) -> Judgement:
     if reason := _describe_missing_proof(evidence):
         return Judgement(KeyState.UNKNOWN, reason)
     return Judgement(KeyState.NOT_COMMITTED)
+
+
+def describe_partial_commit(txid: TxId, branches: Mapping[str, BranchState]) -> str:
+    """Return advice if one participant has committed ``txid`` and another has no record of it, and otherwise ""."""
+    committed = ", ".join(name for name, state in branches.items() if state is BranchState.COMMITTED)
+    missing = ", ".join(name for name, state in branches.items() if state is BranchState.UNKNOWN)
+    if not (committed and missing):
+        return ""
+    return (
+        f"its attempt {txid} is committed in {committed}, but has no record in {missing}. Unless that part was "
+        "read-only, the request may be half done. Do not submit it again; compare the participants' data"
+    )
+
+
+def describe_pruning(name: str) -> str:
+    """Return advice for a key whose records participant ``name`` may have deleted."""
+    return f"participant {name} has pruned its records of that time. Look for the request in your own data"
 
 
 def _describe_unfinished(attempt: Attempt) -> str:
@@ -102,7 +122,7 @@ def _describe_missing_proof(evidence: KeyEvidence) -> str:
         return "it can still commit. Submit it with its original time, and not with a new one"
     for name in evidence.participants:
         if any(attempt.branches[name] is BranchState.EXPIRED for attempt in evidence.attempts):
-            return f"participant {name} has pruned its records of that time. Look for the request in your own data"
+            return describe_pruning(name)
     return ""
 
 

@@ -5,8 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from random import Random
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
 
-from raftcoord.admin.keys.evidence import StatesByParticipant, read_attempts
+from raftcoord.admin.doctor.branch_readers import Unreadable
+from raftcoord.admin.keys import evidence
+from raftcoord.admin.keys.check import KeyCheck
+from raftcoord.admin.keys.evidence import read_attempts
 from raftcoord.admin.keys.judgement import KeyEvidence, KeyState, judge_key
 from raftcoord.client.keys import SubmitKey
 from raftcoord.core.participant import TABLE, Ask, BranchState, state_without_record
@@ -29,7 +35,9 @@ class Story:
         self.pruned = dict.fromkeys(NAMES, b"")
         self.is_closed = False
         self.commits: set[TxId] = set()
+        self.unsent: set[TxId] = set()
         self.number = 0
+        self.has_locks = self.rng.random() < 0.5
 
     def advance(self, count: int) -> None:
         events = (self.attempt, self.duplicate, self.deliver, self.save, self.restore, self.expire, self.record)
@@ -48,9 +56,12 @@ class Story:
     def attempt(self) -> None:
         if self.is_closed or self.key.txid(self.number) in self.decisions:
             return
-        for _ in range(self.rng.choice([0, 0, 1, 2, 20])):
+        for _ in range(self.rng.choice([0, 0, 1, 2, 20, 45])):
             self.decisions[self.key.txid(self.number)] = AbortCause.UNAVAILABLE
-            self.ask(NAMES, self.key.txid(self.number), Ask.ABORT)
+            if self.has_locks:  # a participant that has voted no is not sent the abort
+                self.unsent.add(self.key.txid(self.number))
+            else:
+                self.ask(NAMES, self.key.txid(self.number), Ask.ABORT)
             self.number += 1
         txid = self.key.txid(self.number)
         self.ask(self.writers[: self.rng.randrange(3)], txid, Ask.PREPARE)  # in order, as in a saga
@@ -66,7 +77,8 @@ class Story:
     def deliver(self) -> None:
         name = self.rng.choice(self.writers)
         for txid, cause in self.decisions.items():
-            self.ask([name], txid, Ask.ABORT if cause else Ask.COMMIT)
+            if txid not in self.unsent or txid in self.rows[name]:
+                self.ask([name], txid, Ask.ABORT if cause else Ask.COMMIT)
 
     def save(self) -> None:
         self.backup = dict(self.decisions)
@@ -100,12 +112,50 @@ class Story:
         cause = self.decisions[txid]
         return Answer(txid, State.ABORTED if cause else State.COMMITTED, "", 1, 1, cause=cause)
 
-    def read_participants(self, txids: Sequence[TxId]) -> StatesByParticipant:
-        found = {}
-        for name in NAMES:
-            found[name] = {txid: self.state(name, txid) for txid in txids}
-            self.advance(self.rng.choice([0, 0, 6]))
-        return found
+
+class StoryParticipant:
+    """Reads one participant of a story. The story may continue before each read."""
+
+    def __init__(self, story: Story, name: str) -> None:
+        self._story = story
+        self._name = name
+
+    def read_states(self, txids: Sequence[TxId]) -> dict[TxId, BranchState]:
+        self._story.advance(self._story.rng.choice([0, 0, 6]))
+        return {txid: self._story.state(self._name, txid) for txid in txids}
+
+    def _select(self, wanted: BranchState) -> list[TxId]:
+        self._story.advance(self._story.rng.choice([0, 0, 6]))
+        return sorted((txid for txid, state in self._story.rows[self._name].items() if state is wanted), reverse=True)
+
+    def list_prepared(self) -> list[TxId]:
+        return self._select(BranchState.PREPARED)
+
+    def list_committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
+        return [txid for txid in self._select(BranchState.COMMITTED) if since <= txid < before][:limit]
+
+    def may_have_run_in_other_cluster(self, txids: Sequence[TxId]) -> bool:
+        return False
+
+    def close(self) -> None: ...
+
+
+def check(story: Story) -> KeyState:
+    registered = [SimpleNamespace(name=name, identity="ab", before="") for name in NAMES]
+    client: Any = SimpleNamespace(participants=lambda: registered, cluster_id=str, status=story.read_ledger)
+    with mock.patch.object(evidence, "open_participant", lambda name, *_: StoryParticipant(story, name)):
+        reader = evidence.KeyReader(client, dict.fromkeys(NAMES, ""))
+    checked = KeyCheck(reader, {story.key: NAMES}, lambda items, label: items)
+    checked.run()
+    return checked.judgements[story.key].state
+
+
+def test_key_is_unknown_if_a_listing_fails() -> None:
+    story = Story(0)
+    story.restore()
+    assert check(story) is KeyState.NOT_COMMITTED
+    with mock.patch.object(StoryParticipant, "list_committed", side_effect=Unreadable("the connection was lost")):
+        assert check(story) is KeyState.UNKNOWN
 
 
 def test_printed_key_never_commits() -> None:
@@ -113,8 +163,7 @@ def test_printed_key_never_commits() -> None:
     for seed in range(2_000):
         story = Story(seed)
         story.advance(seed % 30)
-        attempts = read_attempts(story.key, story.read_ledger, story.read_participants)
-        state = judge_key(KeyEvidence(NAMES, attempts)).state
+        state = check(story)
         counts[state] += 1
         if state is KeyState.COMMITTED:
             assert story.commits, seed
