@@ -78,7 +78,7 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
         f"issued {format_count(len(issued), 'certificate')}:\n"
         f"{written}\n"
         f"{config.tls}/authority.pem can issue more certificates; keep it only on the machine where you issue them\n"
-        "next: raftcoord up -d; for a program: raftcoord certs issue client:NAME"
+        "next: start the nodes (without services: raftcoord up -d); for a program: raftcoord certs issue client:NAME"
         if issued
         else f"{config.tls} already contains all required certificates; {changes}",
     )

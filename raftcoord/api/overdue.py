@@ -94,7 +94,7 @@ _NO_WORKER_ADVICE: Final = (
 _RECOVERED_ADVICE: Final = (
     "The transaction predates a recovery of the cluster, so its decision may be lost.",
     "Run the audit with every participant. If it does not list the transaction, use `raftcoord txn why`. To audit:",
-    "raftcoord doctor --audit --participant {branch}=URL",
+    "raftcoord doctor --audit {sources}",
 )
 _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
     (WorkKind.BRANCHES, True): (
@@ -124,10 +124,13 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
 }
 
 
-def describe_overdue_work(branch: str, work: OverdueWork, lost_until_ms: int) -> tuple[str, str, str, str]:
+def describe_overdue_work(
+    branch: str, work: OverdueWork, lost_until_ms: int, participants: Iterable[str]
+) -> tuple[str, str, str, str]:
     """Return the problem, its cause, the recommended action, and the command to run.
 
-    ``lost_until_ms`` is the time before which a recovery may have lost decisions, or 0.
+    ``lost_until_ms`` is the time before which a recovery may have lost decisions, or 0. A suggested audit names all
+    ``participants``, because any of them may have the only record of a commit.
     """
     age = format_duration(work.age_ms)
     error = f" Last error: {work.last_error.rstrip('.')}." if work.last_error else ""
@@ -152,6 +155,7 @@ def describe_overdue_work(branch: str, work: OverdueWork, lost_until_ms: int) ->
     may_be_lost = bool(work.txid) and work.txid < f"{lost_until_ms:012x}"  # a txid begins with its time
     if work.kind == WorkKind.BRANCHES and work.is_served and may_be_lost:
         advice = _RECOVERED_ADVICE
+        words["sources"] = " ".join(f"--participant {name}=URL" for name in sorted({branch, *participants}))
     why, todo, run = _SLOW_JOB_ADVICE if advice is _FAILING_JOB_ADVICE and not error else advice
     if work.name == OTHERS:
         words["name"] = "TOPIC"

@@ -155,7 +155,7 @@ def find_problems(statuses: Mapping[str, Any]) -> list[Problem]:
         *_find_database_problems(resources, received),
         *_find_participant_problems({name: its for name, its in received.items() if name not in resources}),
         *_find_disconnected_participants(statuses, answering),
-        *_find_overdue_work(received, max(status.get("lost_until_ms", 0) for status in answering)),
+        *_find_overdue_work(received, answering),
     ]
 
 
@@ -254,19 +254,27 @@ def _find_participant_problems(received: Mapping[str, list[ReceivedReport]]) -> 
             )
 
 
-def _find_overdue_work(received: Mapping[str, list[ReceivedReport]], lost_until_ms: int) -> Iterator[Problem]:
+def _find_overdue_work(
+    received: Mapping[str, list[ReceivedReport]], answering: Sequence[NodeStatus]
+) -> Iterator[Problem]:
     """Yield problems for overdue work. If several processes report the same work, the greatest age wins."""
+    lost_until_ms = max(status.get("lost_until_ms", 0) for status in answering)
+    participants = {name for status in answering for name in (*status["participants"], *status["absent"])}
     for branch, its in sorted(received.items()):
         rows: list[Sequence[Any]] = [row for report in _filter_recent(its) for row in report.overdue]
         # A later release may report more columns, and other kinds of work.
         found = [OverdueWork(*row[: len(OverdueWork._fields)]) for row in rows if row[0] in WORK_PROBLEMS]
         oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
         for _, work in sorted(oldest.items()):
-            yield make_work_problem(branch, work, lost_until_ms)
+            yield make_work_problem(branch, work, lost_until_ms, participants)
 
 
-def make_work_problem(branch: str, work: OverdueWork, lost_until_ms: int = 0) -> Problem:
-    return Problem(WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work, lost_until_ms), work)
+def make_work_problem(
+    branch: str, work: OverdueWork, lost_until_ms: int = 0, participants: Iterable[str] = ()
+) -> Problem:
+    return Problem(
+        WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work, lost_until_ms, participants), work
+    )
 
 
 def _find_disconnected_participants(statuses: Mapping[str, Any], answering: Sequence[NodeStatus]) -> Iterator[Problem]:

@@ -96,7 +96,8 @@ def raise_version(applied: AppliedState, others: Mapping[NodeName, NodeRelease |
         if release is None:
             raise NotYet(
                 f"node {name} has not been in contact since this one started, so its release is unknown; nothing was "
-                f"changed; start it (raftcoord node start {name}), or take it out (raftcoord node remove {name})"
+                f"changed; start its service (without one: raftcoord node start {name}), or take it out "
+                f"(raftcoord node remove {name})"
             )
         if release.newest < NEWEST:
             raise NotYet(

@@ -310,7 +310,7 @@ def _max_clock_offset_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: 
     for name in sorted(offsets.keys() - known):
         raise NotYet(
             f"the clock of node {name} is not known, and nothing was changed; all nodes must be running, so start it "
-            f"first (raftcoord node start {name})"
+            f"first (start its service, or without one: raftcoord node start {name})"
         )
     for name, offset in known.items():
         if abs(offset) > spread_ms_max:

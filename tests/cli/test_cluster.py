@@ -20,6 +20,7 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.types import State, TxId, Verdict
 from raftcoord_cli import node
+from raftcoord_cli.node import _describe_catch_up
 from tests.support.shell import Shell, Site
 from tests.support.until import until
 
@@ -81,7 +82,7 @@ def test_node_remove_refuses_to_break_quorum(site: Site) -> None:
     try:
         error = site.refusal("node", "remove", "n2", "-y", code=5)
         assert error.startswith("without node n2 only 1 of 2 voters would be up")
-        assert "bring these back first: n3 (raftcoord node start NAME)" in error
+        assert "bring these back first: n3 (start each one's service" in error
     finally:
         site.json("node", "start", "n3")
     site.settle()
@@ -340,3 +341,10 @@ def test_down_stops_nodes_and_participants(tmp_path: Path) -> None:
         assert shell.json("up", "-d")["started"] == ["n1"]
     finally:
         cluster.stop_all()
+
+
+def test_progress_of_a_new_member_omits_the_indexes_that_a_restore_skipped() -> None:
+    leader = {"node": "n1", "applied_index": 10**14 + 9, "commit_index": 10**14 + 9, "log_first": 10**14}
+    added = {"node": "n2", "applied_index": 1, "commit_index": 1, "log_first": 1}
+    assert "copy of the ledger" in _describe_catch_up("n2", [leader, added])
+    assert _describe_catch_up("n2", [leader, added | {"applied_index": 10**14}]).endswith(": 9")

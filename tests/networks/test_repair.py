@@ -138,7 +138,12 @@ def upgrade(reader: Reader) -> None:
 def lose_ledger(reader: Reader, lost: list[str]) -> Payments:
     """Erase the disks during a payment, boot the hosts, and check that they do not create a ledger."""
     payments = Payments(reader)
-    reader.run("host1", "systemctl start raftcoord-backup", "cp /var/lib/raftcoord-backups/* /root/ledger")
+    reader.run(
+        "host1",
+        "systemctl start raftcoord-backup",
+        "mkdir -p /root/ledger",
+        "cp /var/lib/raftcoord-backups/* /root/ledger",
+    )
     payments.wait_for_more()
     with reader.connect("bob") as blocker:
         blocker.execute("SELECT FROM account FOR UPDATE")
@@ -225,6 +230,7 @@ EVENTS = (lose_disk, lose_host, grow_to_five, renew, upgrade, lose_most_disks)
     "events",
     [
         *(pytest.param([event], id=event.__name__) for event in EVENTS),
+        pytest.param([grow_to_five, lose_most_disks], id="two_survivors"),
         pytest.param([*EVENTS, lose_all_disks], id="in_a_row"),
     ],
 )

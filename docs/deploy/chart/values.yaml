@@ -47,7 +47,7 @@ backup:
   store: auto
   schedule: "17 * * * *"
   keepDays: 2
-  size: 50Gi
+  size: 50Gi # two days of hourly backups can take seven times the ledger's size
   className: "" # the default is storage.className; it cannot change
   accessModes: [ReadWriteOnce] # [ReadWriteMany] for shared storage; it cannot change
   existingClaim: ""

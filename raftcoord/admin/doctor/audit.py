@@ -41,6 +41,8 @@ from raftcoord.types import State, TxId
 
 _TXID_MIN: Final = bytes(16)
 _TXID_MAX: Final = b"\xff" * 16
+_EACH_NODE_TIMEOUT_S: Final = 2.0
+
 _REREAD_DELAY_S: Final = 1.0
 """Seconds to wait before rereading a branch that is neither prepared nor committed. It may be mid-commit."""
 
@@ -277,8 +279,13 @@ class Audit:
         """
         state = self._client.status(txid).state
         if state is State.COMMITTED:
-            return self._client.show(txid)
+            return self._client.show(txid) or self._fetch_row_from_any_node(txid)
         return None if state is State.FORGOTTEN else {"state": state}
+
+    def _fetch_row_from_any_node(self, txid: TxId) -> Row | None:
+        """``show`` can reach another node than ``status``, and that node may not have applied the commit yet."""
+        rows = self._client.admin.ask_each(operations.SHOW, txid, timeout=_EACH_NODE_TIMEOUT_S).values()
+        return next((row for row in rows if isinstance(row, dict)), None)
 
     # -- committed by the ledger ----------------------------------------------------------------------------------
 

@@ -294,3 +294,14 @@ def test_readers_refuse_foreign_files_and_databases(bank: Bank, tmp_path: Path) 
     witness(bank, "ledger").close()
     with pytest.raises(Exception, match="of resource 'ledger'"):
         ResourceReader(ResourceConfig(Branch("orders"), bank.url), CLUSTER)
+
+
+def test_commit_that_a_lagging_node_lacks_is_not_unknown(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    name = new_name()
+    with running() as nodes:
+        reader = witness(bank, name)
+        nodes.client.decide(committed(bank, nodes.gid(name)).txid, COMMIT, [name])
+        monkeypatch.setattr(nodes.client, "transactions", lambda **options: [])
+        monkeypatch.setattr(nodes.client, "show", lambda txid: None)
+        report, found = audited(nodes, reader)
+    assert (report.agree, report.unknown, found) == (1, 0, [])

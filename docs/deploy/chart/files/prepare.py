@@ -82,7 +82,11 @@ def check_change(plan: dict[str, Any], status: dict[str, Any], stateful_set: dic
         newest = max(ledgers, key=lambda name: (ledgers[name]["applied_index"], name == names[plan["repairNode"]]))
         if (plan["repair"], names[plan["repairNode"]]) != ("recover", newest):
             number = newest.rpartition("-")[2]
-            refuse(f"{newest} has the newest ledger. Set {scope}repair=recover,{scope}repairNode={number}")
+            refuse(
+                f"{newest} has the latest ledger of the running nodes, up to entry {ledgers[newest]['applied_index']}. "
+                f"The backups were not compared. If none has a higher entry, set {scope}repair=recover,"
+                f"{scope}repairNode={number}. Otherwise, follow 'Recover' in docs/operations/containers.md"
+            )
     if not leader:
         return
     if extra := [member["name"] for member in leader["members"] if member["name"] not in names]:
