@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import RateLimitedLogger
-from raftcoord.errors import LocalProtocolError, RaftcoordError, RemoteProtocolError, broken
+from raftcoord.errors import CorruptionError, LocalProtocolError, RaftcoordError, RemoteProtocolError, broken
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError
@@ -437,7 +437,7 @@ class Connection(asyncio.Protocol):
     def reply_exception(self, request_id: int, method: str, error: Exception) -> None:
         """Reply with the ``error`` that the handler raised. Unexpected errors are reported as bugs."""
         expected = isinstance(error, RaftcoordError) and codes.to_rpc(error).code != codes.INTERNAL
-        if not expected:
+        if not expected and not isinstance(error, CorruptionError):  # the storage logs its damage, once
             self._report_bug(f"the request {method[:60]!r} failed", error)
             error = RpcError(
                 codes.INTERNAL,

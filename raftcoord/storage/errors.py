@@ -43,8 +43,8 @@ def corruption_error(path: Path, what: str) -> CorruptionError:
         f"{path} is damaged: {what}. Nothing was changed. Once the other nodes are up to date, stop this one if it is "
         f"running. Move {path.parent} away, start the node again and run "
         f"`raftcoord node replace {path.parent.name}`: it then copies the ledger from the others. If no majority is "
-        "left, do not start it again: `raftcoord recover` continues with the remaining data. If no other node has "
-        f"data, try `raftcoord backup --rescue` (see {RESCUE_SECTION})"
+        "left, do not start it again: `raftcoord recover` continues with the remaining data. If no healthy node is "
+        f"up to date, first read {RESCUE_SECTION}"
     )
 
 

@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar
 from raftcoord.core.tables.table import RowFormat
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.directory import ReadProgress
-from raftcoord.storage.errors import primary_code
 from raftcoord.storage.records import DECODE_ERRORS, Entry, get_epoch, log_crc, meta_crc, read_field
 from raftcoord.storage.schema import NODE_DB_ID, PAGE_BYTES, file_format_version, schema, stored_tables
 
@@ -61,17 +60,6 @@ def _make_newer_format_error(path: Path, found_format: int, known: int) -> Confi
     )
 
 
-def find_structural_damage(connection: sqlite3.Connection, database: str) -> str:
-    """Return the first fault that SQLite finds in the pages and indexes of an attached ``database``, or ""."""
-    try:
-        [(verdict,), *_] = connection.execute(f"PRAGMA {database}.integrity_check(1)").fetchall()
-    except sqlite3.DatabaseError as error:
-        if primary_code(error) != sqlite3.SQLITE_CORRUPT:
-            raise
-        return f"SQLite cannot read it ({error})"
-    return "" if verdict == b"ok" else f"integrity_check says {verdict.decode(errors='replace')!r}"
-
-
 class IntegrityChecker:
     """Runs the integrity checks on one file. ``refuse`` builds the exception to raise if the file is damaged."""
 
@@ -104,8 +92,9 @@ class IntegrityChecker:
         quick_check is not enough, because it skips the last of these checks. One flipped bit in the index can hide open
         decisions.
         """
-        if damage := find_structural_damage(self._connection, "main"):
-            raise self._refuse(damage)
+        [(verdict,)] = self._connection.execute("PRAGMA integrity_check(1)").fetchall()
+        if verdict != b"ok":
+            raise self._refuse(f"integrity_check says {verdict.decode(errors='replace')!r}")
 
     def check_meta_keys(self, known: Collection[str]) -> None:
         """Check that the meta table has only the ``known`` keys. Any other row would be silently ignored."""

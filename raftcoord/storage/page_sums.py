@@ -135,7 +135,10 @@ class PageSums:
                 damaged = self._find_damaged_page(first, count)
                 if damaged is not None:
                     self.has_found_damage = True
-                    self._invalidate(f"page {damaged} of {self._path} is not as it was written; run `raftcoord doctor`")
+                    self._invalidate(
+                        f"page {damaged} of {self._path} is not as it was written. If another program has run a "
+                        "checkpoint on the file, restart this node; otherwise run `raftcoord doctor`"
+                    )
                     return []
         except OSError as error:
             self._invalidate(f"the pages of {self._path} cannot be compared with their checksums: {error}")

@@ -159,6 +159,28 @@ def test_only_voter_copies_what_it_can_read(sample: Sample, tmp_path: Path, capl
     assert "may lack decisions" in caplog.text
 
 
+def test_changed_key_in_the_index_does_not_prevent_a_copy(sample: Sample, tmp_path: Path) -> None:
+    """The rows are intact, and the node may be the only one that is up to date."""
+    directory = shutil.copytree(sample.directory, tmp_path / "n1")
+    with closing(opened(directory)) as db:
+        flip(directory / "node.db", next(iter_pages(directory / "node.db", INDEX)) + PAGE_BYTES - 1, 0)
+        assert read_copy(db) == sample.decisions
+
+
+def test_lost_write_that_keeps_the_number_of_rows_is_detected(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as db:
+        db.write(write(changes=puts(decision(1, outstanding=()))))
+    [at] = iter_pages(tmp_path / "node.db", TABLE)
+    stale = (tmp_path / "node.db").read_bytes()[at : at + PAGE_BYTES]
+    with closing(opened(tmp_path)) as db:
+        db.write(write(changes=moved(START_MS + 2, **puts(decision(3, outstanding=())))))
+    with closing(opened(tmp_path)) as db, (tmp_path / "node.db").open("r+b", buffering=0) as file:
+        file.seek(at)
+        file.write(stale)
+        with pytest.raises(CorruptionError, match="different decisions"):
+            read_copy(db)
+
+
 def test_failed_lookups_are_logged_once(sample: Sample, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     directory = shutil.copytree(sample.directory, tmp_path / "n1")
     with closing(opened(directory)) as db:

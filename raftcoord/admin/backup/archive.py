@@ -10,19 +10,19 @@ files that ``write`` did not create.
 from __future__ import annotations
 
 import json
-import logging
 import os
 import shutil
 import tempfile
 import time
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import permissions
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.admin.backup.recovery import newest_decision_ms
 from raftcoord.admin.backup.scratch import scratch_directory
 from raftcoord.admin.backup.survivors import LastEntry
@@ -38,9 +38,8 @@ FORMAT: Final = 1
 _MANIFEST_FILE: Final = "backup.json"
 _LEDGER_FILE: Final = "ledger.db"
 _MANIFEST_BYTES_MAX: Final = 64 << 10
+_WARNING_LENGTH_MAX: Final = 1_000
 _ARCHIVE_ERRORS: Final = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, RuntimeError, ValueError)
-
-log: Final = logging.getLogger("raftcoord.storage")
 
 
 class Manifest(NamedTuple):
@@ -66,13 +65,11 @@ class Manifest(NamedTuple):
         return SnapshotInfo(self.index, self.term, self.bytes, self.crc32)
 
 
-def write(
-    directory: Path, target: Path, *, rescue: bool = False, warn: Callable[[str], None] = log.warning
-) -> tuple[Manifest, int]:
+def write(directory: Path, target: Path, *, rescue: bool = False) -> tuple[Manifest, int]:
     """Back up a node's ledger from ``directory`` to the new file ``target``. The node may be running.
 
-    Returns the manifest and the time of the newest decision in the backup (``newest_decision_ms``). ``rescue`` and
-    ``warn`` are passed to ``write_snapshot``.
+    Returns the manifest and the time of the newest decision in the backup (``newest_decision_ms``). ``rescue`` is
+    passed to ``write_snapshot``, whose warning is stored for ``read_warning``.
 
     Raises ConfigError if there is no node or ``target`` exists, StorageError if the disk fails, and CorruptionError.
     """
@@ -91,7 +88,10 @@ def write(
         _check_free_space(directory / files.DB_FILE, target.absolute().parent)
         with scratch_directory(target.absolute().parent, f".raftcoord-backup-{owner.uuid.hex()}-") as place:
             copy = place / _LEDGER_FILE
-            info = write_snapshot(directory / files.DB_FILE, copy, owner.cluster_name, rescue=rescue, warn=warn)
+            warnings: list[str] = []
+            info = write_snapshot(
+                directory / files.DB_FILE, copy, owner.cluster_name, rescue=rescue, warn=warnings.append
+            )
             try:
                 head = check_snapshot(copy, info, cluster_name=owner.cluster_name, cluster="")
             except CorruptionError:
@@ -109,6 +109,7 @@ def write(
             with zipfile.ZipFile(unfinished, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
                 archive.writestr(_MANIFEST_FILE, json.dumps(manifest._asdict(), indent=2) + "\n")
                 archive.write(copy, _LEDGER_FILE)
+                archive.comment = "".join(warnings).encode(errors="replace")
             sync_file(unfinished)
             _link_into_place(unfinished, target)
         sync_file(target.absolute().parent)
@@ -119,6 +120,12 @@ def write(
             f"the backup {target} cannot be written: {error.strerror}; no file was created. Choose a writable directory"
         ) from None
     return manifest, known_ms
+
+
+def read_warning(path: Path) -> str:
+    """Return the warning of a valid backup that was made from a damaged ledger, or "". It is the archive's comment."""
+    with zipfile.ZipFile(path) as archive:
+        return sanitize(archive.comment.decode(errors="replace"), _WARNING_LENGTH_MAX)
 
 
 def _link_into_place(whole: Path, target: Path) -> None:

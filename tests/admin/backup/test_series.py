@@ -136,4 +136,5 @@ def test_rescue_copies_the_rows_and_keeps_earlier_backups(config: Config, backup
     hide_last_row(config.node("n1").data_dir / "node.db", "decisions_by_flags")
     code, rescued = run(config, "backup", backups, "--node", "n1", "--keep-days", 2, "--rescue")
     assert (code, rescued["ledger_corrupt"]) == (0, True)
+    assert run(config, "restore", backups, "--check")[1]["ledger_corrupt"]
     assert rescued["crc32"] == run(config, "restore", earlier, "--check")[1]["crc32"]

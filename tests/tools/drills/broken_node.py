@@ -190,7 +190,7 @@ def wipe_on_corruption() -> None:
 
 def skip_check_of_copy() -> None:
     """Send a snapshot without comparing the ledger with its index."""
-    snapshot.find_structural_damage = lambda connection, database: ""
+    snapshot._find_damage = lambda copy, horizon: ""
 
 
 def ignore_hanging_disk() -> None:

@@ -238,7 +238,7 @@ _overdue = _DeliveryQueue._on_timeout
 plant("an overdue delivery keeps its place", (_DeliveryQueue, "_on_timeout", _leak_in_flight_count))
 
 
-def _any_session(self: Any, name: str, *, but: Any = None) -> Any:
+def _any_session(self: Any, name: str, *, but: Any = None, for_outcome: bool = False) -> Any:
     sessions = [session for session in self._by_name.get(name, ()) if session is not but]
     return min(sessions, key=lambda session: session.endpoint.waiting, default=None)
 
