@@ -189,7 +189,7 @@ __version__: str
 """The installed release of raftcoord, such as "0.1.0"."""
 
 
-def __getattr__(name: str) -> Any:
+def _load_lazily(name: str) -> Any:
     if name == "__version__":
         from importlib.metadata import PackageNotFoundError, version
 
@@ -205,6 +205,10 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'raftcoord' has no attribute {name!r}")
     globals()[name] = value
     return value
+
+
+if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+    __getattr__ = _load_lazily
 
 
 def __dir__() -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 from uuid import UUID
@@ -31,7 +31,7 @@ class Transactional(Protocol):
     @overload
     def __call__(
         self, work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
-    ) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
+    ) -> Callable[Concatenate[AsyncClient, _P], Coroutine[Any, Any, _T]]: ...
 
     @overload
     def __call__(self, work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
@@ -40,7 +40,7 @@ class Transactional(Protocol):
 @overload
 def transactional(
     work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
-) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
+) -> Callable[Concatenate[AsyncClient, _P], Coroutine[Any, Any, _T]]: ...
 
 
 @overload

@@ -72,6 +72,7 @@ def _build_row(consumer: str, message_id: str) -> connections.Row:
     name = f"'{validate_name(consumer, 'consumer')}'"
 
     def statements(database: Database, _: Dialect, table: str) -> list[str]:
+        database.statements.outbox.check_once()
         once, now_ms = database.statements.outbox.once, time.time_ns() // 1_000_000
         return [once.format(table=table, consumer=name, id=literal(database, message_id), at_ms=now_ms)]
 

@@ -13,6 +13,14 @@ from raftcoord._internal.user_code import check_signature, get_signature
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
+def any_signature(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Tell type checkers that an override may rename the parameters of ``method``, or add some.
+
+    This has no effect at run time. Positional-only parameters would break calls that use the declared names.
+    """
+    return method
+
+
 def check_parameters(function: object, parameters: Sequence[str], keywords: Sequence[str] = ()) -> None:
     """Check that ``function`` accepts these arguments, or raise LocalProtocolError.
 

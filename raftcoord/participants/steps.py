@@ -32,6 +32,7 @@ from raftcoord.participants import votes
 from raftcoord.participants.database import DatabaseBacked, VoteNo
 from raftcoord.participants.dispatch import Replies
 from raftcoord.participants.durable import commit_durably
+from raftcoord.participants.functions import any_signature
 from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare, Reply, Request
 from raftcoord.participants.records import DatabaseBusy, prepare_begin
 from raftcoord.participants.stored import StoredBranch
@@ -71,6 +72,7 @@ class DatabaseStep(_Step):
         configure: A function that receives each new connection, outside a transaction.
     """
 
+    @any_signature
     @abc.abstractmethod
     def do(self, connection: Any, payload: Any) -> Payload:
         """Perform the step.
@@ -87,6 +89,7 @@ class DatabaseStep(_Step):
                 and has the same effect.
         """
 
+    @any_signature
     @abc.abstractmethod
     def undo(self, connection: Any, payload: Any, result: Any) -> None:
         """Reverse the effects of ``do``. ``result`` is its return value.
@@ -128,6 +131,7 @@ class RemoteStep(_Step):
         """Results of ``do`` that are not yet stored, keyed by cluster and txid. ``undo`` still needs them."""
         super().__init__(name, url, retention_ms=retention_ms, configure=configure)
 
+    @any_signature
     @abc.abstractmethod
     def do(self, txid: TxId, payload: Any) -> Payload:
         """Call the service, and return the value to pass to later steps.
@@ -136,6 +140,7 @@ class RemoteStep(_Step):
         unknown, so the saga is aborted and ``undo`` is called.
         """
 
+    @any_signature
     @abc.abstractmethod
     def undo(self, txid: TxId, payload: Any, result: Any) -> None:
         """Reverse the effects of ``do``.

@@ -143,6 +143,8 @@ def _describe_os_error(error: OSError) -> str:
     The message from asyncio's default event loop is avoided, because it contains the address, which the caller already
     shows.
     """
+    if isinstance(error, ConnectionRefusedError):  # on Windows, strerror does not know the codes of sockets
+        return "Connection refused"
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno)
     return error.strerror or str(error)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcoord._internal import portable
+from raftcoord._internal.sqlite_version import require_sqlite
 from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.table import RowFormat
 from raftcoord.core.tables.version import NEWEST
@@ -74,11 +75,17 @@ def uri(path: Path, query: str) -> str:
     return f"{path.absolute().as_uri()}?{query}"
 
 
+def check_sqlite_version() -> None:
+    """Raise ConfigError if SQLite lacks the name sqlite_schema. Every file would otherwise look damaged."""
+    require_sqlite((3, 33), "a node's ledger")
+
+
 def connect(path: Path, query: str, *, wait_s: float = 5.0) -> sqlite3.Connection:
     """Open an autocommit connection that any thread may use, with a busy timeout of ``wait_s``.
 
     Text columns are returned as bytes. A flipped byte then fails our checksum instead of a decoder.
     """
+    check_sqlite_version()
     connection = sqlite3.connect(
         uri(path, query),
         uri=True,

@@ -48,7 +48,6 @@ def test_tutorial_code_matches_example_shop() -> None:
 @pytest.mark.parametrize(
     "kind", ["postgresql", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("mariadb", "mysql", "sqlite"))]
 )
-@pytest.mark.part("quick")  # it covers most of raftcoord.django
 def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     shop = Example(tmp_path, ROOT_URLCONF="test_suite")
     shop.append("settings", 'INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes"]')

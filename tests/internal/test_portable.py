@@ -15,11 +15,13 @@ from pathlib import Path
 import pytest
 
 from raftcoord import testing
-from raftcoord._internal import permissions
+from raftcoord._internal import permissions, portable
 from raftcoord.databases import drivers
 from raftcoord.databases.session import NO_BRANCH
 from raftcoord.node.main import raise_open_file_limit
+from raftcoord.participants.serve import serve
 from raftcoord.processes.local_process import _inspect_with_ps
+from raftcoord.rpc.dial import _describe_os_error
 
 WINDOWS = """
 import asyncio, concurrent.futures.thread, os, select, signal, socket, sqlite3, subprocess, sys, time, uuid, pytest
@@ -72,6 +74,18 @@ def test_windows_client_works_and_node_suggests_wsl(tmp_path: Path) -> None:
         command = [sys.executable, "-c", WINDOWS, "up", str(cluster.config.path)]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert (done.stdout, done.returncode, "WSL" in done.stderr) == ("confirmed\n", 2, True), done.stderr
+
+
+def test_serve_on_windows_suggests_wsl(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(portable, "IS_UNIX", False)
+    with pytest.raises(SystemExit, match="2"):
+        serve(pytest.fail, "alice")
+    assert "WSL" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("code", [10061, 22])
+def test_refused_connection_on_windows_is_named(code: int) -> None:
+    assert _describe_os_error(ConnectionRefusedError(code, "")) == "Connection refused"
 
 
 def test_process_start_time_ignores_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -51,6 +51,27 @@ def run_in_bash(script: str, directory: Path) -> str:
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
 @pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.nightly)])
 def test_blocks_run_in_order(tmp_path: Path, nodes: int) -> None:
+    check_walk(tmp_path, nodes)
+
+
+@pytest.mark.nightly
+@pytest.mark.cluster
+@pytest.mark.real_start
+def test_demo_and_blocks_run_on_sqlite_3_34(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """RHEL 9 has this version. scripts/nightly installs it from conda-forge."""
+    old = Path(sys.prefix, "sqlite-3.34/lib/libsqlite3.so.0")
+    own = old.exists() and re.search(r"/\S*/libsqlite3\.so\S*", Path("/proc/self/maps").read_text())
+    if not own:
+        pytest.skip("NOT TESTED: SQLite 3.34: it is not installed, or this Python has its SQLite built in")
+    # The second library supplies sqlite3_serialize, which Python links to and raftcoord does not call.
+    monkeypatch.setenv("LD_PRELOAD", f"{old} {own[0]}")
+    version = subprocess.check_output([sys.executable, "-c", "import sqlite3; print(sqlite3.sqlite_version)"])
+    assert version.startswith(b"3.34.")
+    assert b"HELD" in subprocess.check_output([RAFTCOORD, "demo"], cwd=tmp_path, timeout=240)
+    check_walk(tmp_path, 3)
+
+
+def check_walk(tmp_path: Path, nodes: int) -> None:
     for code in list_blocks("python"):
         (tmp_path / code.split()[1]).write_text(code)
     script = "".join(list_blocks("sh")[1:])  # the first block runs these tests

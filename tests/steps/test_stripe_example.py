@@ -108,3 +108,11 @@ async def test_failure_after_the_charge_is_refunded(site: Site, fault: str | Non
 async def test_invalid_payment_method_is_a_refusal(site: Site) -> None:
     assert (await site.buy(card="pm_invented")).status_code == 402
     site.check_books([], [])
+
+
+def test_mock_refuses_other_versions_and_parameters(site: Site) -> None:
+    sdk = site.main.stripe
+    with pytest.raises(sdk.InvalidRequestError, match="API version"):
+        sdk.PaymentIntent.create(amount=1, stripe_version="2026-09-30.endive")
+    with pytest.raises(sdk.InvalidRequestError, match="payment_kinds"):
+        sdk.PaymentIntent.create(amount=1, payment_kinds=["card"], stripe_version="2026-08-26.dahlia")

@@ -22,15 +22,27 @@ _PACKAGE_ALIASES: Final = ("cli", "internal", "no_nodes", "services")
 """Folders that test a package of another name."""
 _LEFT_OUT: Final = (
     *(f"tests/{package}/" for package in ("admin", "testing", "tls", "tools")),
-    *(f"tests/storage/test_{subject}.py" for subject in ("damage", "formats", "page_sums")),
-    *(f"tests/steps/test_{subject}.py" for subject in ("backlog", "copies", "migrations")),
+    *(f"tests/{package}/" for package in ("django", "flask", "integrations", "outbox", "services", "steps")),
+    *(f"tests/storage/test_{subject}.py" for subject in ("formats", "page_sums")),
     "tests/consensus/test_membership_storms.py",
     "tests/node/test_hostile_clients.py",
     "tests/no_nodes/test_switching.py",
     "tests/participants/test_clusters.py",
     "tests/participants/test_conformance.py",
 )
-"""The tools for operators and tests, and long series of rare events. They would add half to the quick part's time."""
+"""Tools, frameworks and other features that the README does not show, and long series of rare events."""
+_SAMPLES: Final = (
+    "tests/flask/test_extension.py",
+    "tests/integrations/test_django.py",
+    "tests/integrations/test_fastapi.py",
+    "tests/integrations/test_sqlalchemy_sqlite.py",
+    "tests/outbox/test_put.py",
+    "tests/services/test_calls.py",
+    "tests/steps/test_fastapi.py",
+    "tests/steps/test_keys.py",
+    "tests/steps/test_undo.py",
+)
+"""The exceptions to ``_LEFT_OUT``: the README's keys, and a few tests of each framework and feature."""
 _COSTLY_MARKERS: Final = ("slow", "cluster", "real_start")
 _OPTIONAL_SERVER: Final = re.compile("maria|mysql|asyncmy|redis|valkey|mongo|nats|kafka|rabbit|pooler", re.IGNORECASE)
 """Matches the id of a test that needs an optional server, or the name of one of its fixtures."""
@@ -45,7 +57,7 @@ def is_quick(item: pytest.Item) -> bool:
         if len(marker.args) != 1 or marker.args[0] not in PARTS:
             raise pytest.UsageError(f"{item.nodeid}: part must be 'quick' or 'rest', got {marker.args}")
         return marker.args == ("quick",)
-    if item.nodeid.startswith(_LEFT_OUT):
+    if item.nodeid.startswith(_LEFT_OUT) and not item.nodeid.startswith(_SAMPLES):
         return False
     names = (item.nodeid, *getattr(item, "fixturenames", ()))
     return not any(map(item.get_closest_marker, _COSTLY_MARKERS)) and not _OPTIONAL_SERVER.search(" ".join(names))

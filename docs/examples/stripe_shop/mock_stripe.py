@@ -12,6 +12,32 @@ def error(status, kind, code, message, **more):
 
 SERVER_ERROR = error(500, "api_error", None, "An unknown error occurred.")
 
+API_VERSION = "2026-08-26.dahlia"
+PARAMETERS = {  # those of this version that the mock implements
+    "/v1/payment_intents": {
+        "amount",
+        "confirm",
+        "currency",
+        "error_on_requires_action",
+        "metadata",
+        "payment_method",
+        "payment_method_types",
+    },
+    "/v1/payment_intents/search": {"query"},
+    "/v1/refunds": {"payment_intent"},
+}
+
+
+def check_request(version, path, form):
+    """Return the error for another API version or an unknown parameter, or None."""
+    if version != API_VERSION:
+        return error(400, "invalid_request_error", None, f"This mock has only the API version {API_VERSION}.")
+    for field in form:
+        name = field.partition("[")[0]
+        if name not in PARAMETERS[path]:
+            return error(400, "invalid_request_error", "parameter_unknown", f"Unknown parameter: {name}", param=name)
+    return None
+
 
 class MockStripe(HTTPServer):
     """``faults``: one for each of the next POSTs: None, "429", "500 before", "500 after" or "lost response"."""
@@ -66,11 +92,16 @@ class MockStripe(HTTPServer):
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send(*self.server.search(dict(parse_qsl(urlsplit(self.path).query))["query"]))
+        url = urlsplit(self.path)
+        form = dict(parse_qsl(url.query))
+        response = check_request(self.headers["Stripe-Version"], url.path, form) or self.server.search(form["query"])
+        self.send(*response)
 
     def do_POST(self):
         form = dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode()))
-        if response := self.server.post(self.path, self.headers["Idempotency-Key"] or object(), form):
+        if refusal := check_request(self.headers["Stripe-Version"], self.path, form):
+            self.send(*refusal)
+        elif response := self.server.post(self.path, self.headers["Idempotency-Key"] or object(), form):
             self.send(*response)
 
     def send(self, status, body):

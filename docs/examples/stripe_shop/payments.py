@@ -4,6 +4,8 @@ import stripe
 
 import raftcoord
 
+API_VERSION = "2026-08-26.dahlia"  # later versions lack payment_method_types
+
 stripe.max_network_retries = 0  # the request is retried as a whole
 # Use a shorter timeout than the transaction's.
 stripe.default_http_client = stripe.RequestsClient(timeout=20)
@@ -25,6 +27,7 @@ def charge(key, payment_method, cents):
             error_on_requires_action=True,
             metadata={"step": key},
             idempotency_key=key,
+            stripe_version=API_VERSION,
         )
     except stripe.CardError as error:
         raise CardDeclined(error.user_message) from error
@@ -41,7 +44,10 @@ def charge(key, payment_method, cents):
 
 @charge.lookup
 def find_charge(key, payment_method, cents):
-    found = stripe.PaymentIntent.search(query=f"metadata['step']:'{key}'")
+    found = stripe.PaymentIntent.search(
+        query=f"metadata['step']:'{key}'",
+        stripe_version=API_VERSION,
+    )
     return next((each.id for each in found.data if each.status == "succeeded"), None)
 
 
@@ -50,7 +56,7 @@ def refund(key, intent_id):
     try:
         # Stripe refunds a payment in full only once. With the key, it would return a
         # stored error to every retry.
-        stripe.Refund.create(payment_intent=intent_id)
+        stripe.Refund.create(payment_intent=intent_id, stripe_version=API_VERSION)
     except stripe.InvalidRequestError as error:
         if error.code != "charge_already_refunded":
             raise

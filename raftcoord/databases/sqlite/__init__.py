@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftcoord.databases.database import Database, Driver, ParticipantSql, Statements
+from raftcoord._internal.sqlite_version import require_sqlite
+from raftcoord.databases.database import Database, Driver, OutboxSql, ParticipantSql, Statements
 from raftcoord.databases.sqlite.dialect import TRANSIENT_ERRORS, Sqlite
 from raftcoord.databases.sqlite.file import SqliteChecks
 from raftcoord.databases.urls import FileUrlFormat
@@ -30,6 +31,7 @@ DATABASE: Final = Database(
         own=ParticipantSql(
             "BEGIN IMMEDIATE", ("PRAGMA journal_mode = WAL", "PRAGMA fullfsync = 1")
         ),  # fullfsync flushes the drive's cache on macOS
+        outbox=OutboxSql(check_once=lambda: require_sqlite((3, 35), "is_new")),  # for RETURNING
     ),
     drivers=(
         Driver(

@@ -18,6 +18,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from raftcoord._internal.sqlite_version import require_sqlite
 from raftcoord.databases.database import Checks
 from raftcoord.databases.programs import CannotPrepare, Finding, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import KEY_COLUMNS_MAX, describe_table, quote_name
@@ -85,6 +86,7 @@ def _virtual_and_shadow_tables() -> SqlProgram[set[str]]:
     """Return the virtual and shadow tables. They need no triggers, because the Recorder rejects writes to them."""
     if not (yield Statement(VIRTUAL_TABLES_QUERY, reads=True)).rows:
         return set()
+    require_sqlite((3, 37), "a resource with virtual tables")
     sql = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')"
     # SQLite recognizes shadow tables by name, so it may also list a user's table NAME_content. A real FTS content table
     # has columns named c0, c1 and so on.
@@ -97,6 +99,7 @@ def _virtual_and_shadow_tables() -> SqlProgram[set[str]]:
 
 def create_tables() -> SqlProgram[None]:
     """Create the missing tables and triggers. The triggers of a renamed table are replaced."""
+    skipped = yield from _virtual_and_shadow_tables()
     for sql in _CREATE_TABLES:
         yield Statement(sql)
     found = yield Statement(
@@ -105,7 +108,6 @@ def create_tables() -> SqlProgram[None]:
         "AND substr(t.name, 1, 7) <> 'sqlite_' AND substr(t.name, 1, 10) <> 'raftcoord_'",
         reads=True,
     )
-    skipped = yield from _virtual_and_shadow_tables()
     existing: dict[str, set[str]] = {}
     for table, trigger in found.rows:
         existing.setdefault(table, set()).update({trigger} - {None})

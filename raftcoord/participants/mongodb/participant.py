@@ -18,6 +18,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.core.participant import Action, BranchState
 from raftcoord.databases.failures import group_members
 from raftcoord.participants import votes
+from raftcoord.participants.functions import any_signature
 from raftcoord.participants.interface import Abort, Commit, NotPrepared, ParticipantFailed, Prepare, Request
 from raftcoord.participants.managed import clock_ms, outcome_transition, vote_from_record
 from raftcoord.participants.mongodb.connection import MongoConnection, convert_errors
@@ -86,6 +87,7 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
             MongoParticipant.close(self)  # a subclass's method may need attributes that are not set yet
             raise
 
+    @any_signature
     @abc.abstractmethod
     def reserve(self, db: Any, payload: Any) -> Any:
         """Reserve the resources that the transaction needs, so that ``confirm`` cannot fail.
@@ -104,6 +106,7 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
                 also counts as a no vote.
         """
 
+    @any_signature
     @abc.abstractmethod
     def confirm(self, db: Any, payload: Any) -> Any:
         """Make the reservation final after the transaction commits. The method must return None.
@@ -112,6 +115,7 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
         receives the result of ``reserve``.
         """
 
+    @any_signature
     @abc.abstractmethod
     def cancel(self, db: Any, payload: Any) -> Any:
         """Release the reservation after the transaction aborts. The parameters are the same as for ``confirm``."""

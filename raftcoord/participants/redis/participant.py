@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from raftcoord import limits
 from raftcoord.core.participant import Action
 from raftcoord.participants import votes
+from raftcoord.participants.functions import any_signature
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -64,6 +65,7 @@ class RedisParticipant(OptimisticParticipant[RedisRecords]):
         self._redis_connections = RedisConnections(url, check_durability=check_durability)
         self._identity = self._redis_connections.run(lambda connection: create_identity(connection, name))
 
+    @any_signature
     @abc.abstractmethod
     def reserve(self, redis: Any, payload: Any) -> Any:
         """Reserve the resources that the transaction needs, so that ``confirm`` cannot fail.
@@ -79,6 +81,7 @@ class RedisParticipant(OptimisticParticipant[RedisRecords]):
             VoteNo: The reservation is not possible. Any other exception is logged and also counts as a no vote.
         """
 
+    @any_signature
     @abc.abstractmethod
     def confirm(self, redis: Any, payload: Any) -> None:
         """Make the reservation final after the transaction commits.
@@ -87,6 +90,7 @@ class RedisParticipant(OptimisticParticipant[RedisRecords]):
         receives the result of ``reserve``.
         """
 
+    @any_signature
     @abc.abstractmethod
     def cancel(self, redis: Any, payload: Any) -> None:
         """Release the reservation after the transaction aborts. The parameters are the same as for ``confirm``."""

@@ -12,6 +12,7 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.tools.drills.traffic.site import ITEMS, post
 from raftcoord.tools.drills.trial import Trial
 
+CALL_TIMEOUT_S: Final = 2.0
 POPULAR_ITEM: Final = 1
 _POPULAR_SHARE: Final = 0.8
 _RECOVERY_ORDERS: Final = 10
@@ -37,6 +38,8 @@ class Customers:
     def __init__(self, trial: Trial, port: int, rate_per_s: float) -> None:
         self.checkouts: list[Checkout] = []
         self.is_paused = False
+        self.call_timeout_s = CALL_TIMEOUT_S
+        """How long a new checkout waits for each service that it calls."""
         self._trial = trial
         self._port = port
         self._interval_s = 1 / rate_per_s
@@ -66,7 +69,7 @@ class Customers:
         self.checkouts.append(checkout)
 
         async def send() -> None:
-            path = f"/orders?order={checkout.number}&item={item}&pause_s={pause_s}"
+            path = f"/orders?order={checkout.number}&item={item}&pause_s={pause_s}&timeout_s={self.call_timeout_s}"
             checkout.status, checkout.body = await post(self._port, path, checkout.number)
             self._trial.history.committed += checkout.has_succeeded
             self._trial.load.in_flight = len(self._open) - 1

@@ -12,7 +12,7 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.tools.drills.cluster import DrillCluster
 from raftcoord.tools.drills.faults.nodes import rolling_restart
 from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps, PromiseBroken
-from raftcoord.tools.drills.traffic.customers import Customers
+from raftcoord.tools.drills.traffic.customers import CALL_TIMEOUT_S, Customers
 from raftcoord.tools.drills.traffic.programs import RECYCLE, RESERVE_S
 from raftcoord.tools.drills.traffic.site import ITEMS, PARTICIPANT, WORKERS, Site
 
@@ -25,6 +25,8 @@ _QUEUED_ORDERS: Final = 8
 """Extra orders that arrive just before a participant instance stops, so that it has a queue even at a low rate."""
 _THROTTLE_S: Final = 2.0
 _CARD_PAYMENT_S: Final = 2.0
+_RELOAD_TIMEOUT_S: Final = 10.0
+"""The timeout of calls during a reload, in which gunicorn stops the old workers before the new ones have started."""
 
 
 class EverydayEvent(NamedTuple):
@@ -85,6 +87,8 @@ async def _recycle_workers(site: Site, customers: Customers, cluster: DrillClust
 
 
 async def _reload(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    customers.call_timeout_s = _RELOAD_TIMEOUT_S
+    await customers.wait_for_open_orders()
     yield FaultStep("both instances of each service in turn get SIGHUP")
     for service in WORKERS:
         workers = _list_workers(site, service)
@@ -92,6 +96,7 @@ async def _reload(site: Site, customers: Customers, cluster: DrillCluster) -> Fa
             instance.process.send_sighup()
         await _wait_until_replaced(site, service, workers)
         await customers.wait_for_recovery(RECOVERY_TIMEOUT_S)
+    customers.call_timeout_s = CALL_TIMEOUT_S
     yield FaultStep("all workers were replaced")
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import Final
 
 import requests
 from django.conf import settings
@@ -12,8 +11,6 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
 from raftcoord.django import atomic, tx
-
-CALL_TIMEOUT_S: Final = 2.0
 
 
 def _record_order(request: HttpRequest) -> None:
@@ -30,7 +27,7 @@ def checkout(request: HttpRequest) -> HttpResponse:
         session.trust_env = False  # a proxy in the environment must not receive these calls
         for service in ("payment", "stock"):
             url = f"{settings.GATEWAY_URL}/{service}"
-            tx.http(service, session.post, url, params=request.GET.dict(), timeout=CALL_TIMEOUT_S)
+            tx.http(service, session.post, url, params=request.GET.dict(), timeout=float(request.GET["timeout_s"]))
     time.sleep(float(request.GET["pause_s"]))
     return HttpResponse(status=201)
 
