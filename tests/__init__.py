@@ -1,4 +1,4 @@
-"""The tests of raftcoord. docs/internals/testing.md describes their layout."""
+"""The tests of raftcoord. tests/README.md describes their layout."""
 
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,7 @@
 """Runs one program on an earlier release and on this one.
 
 Each change of behaviour has a pair of programs. One shows the earlier release's wrong result, and the nearest correct
-one behaves the same on both releases. docs/internals/testing.md has an example.
+one behaves the same on both releases. tests/README.md has an example.
 
 A program is a plain or asynchronous function at the top level of a module, which imports only names that both releases
 have. It runs in a new process and an empty directory. Its arguments and result are JSON values, and an exception
