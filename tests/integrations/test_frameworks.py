@@ -359,7 +359,7 @@ def orders(banks: Banks) -> list[tuple[object, ...]]:
 
 def test_framework_pages_have_no_unknown_code_blocks() -> None:
     assert EXAMPLES.keys() == VISITS.keys()
-    pages = ["guides/frameworks", "guides/flask", "reference/older-django"]
+    pages = ["guides/frameworks", "guides/flask", "reference/spellings"]
     pages += [f"{folder}/{name}" for folder in ("guides", "reference") for name in ("django", "fastapi")]
     text = "".join((ROOT / "docs" / f"{page}.md").read_text() for page in pages)
     others = [name for name in re.findall(r"^```python ?(.*)", text, re.MULTILINE) if name not in EXAMPLES]

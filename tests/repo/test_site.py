@@ -88,7 +88,7 @@ def test_examples_fit_the_column(address: str, width: int) -> None:
 @pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the site's search needs Chromium")
 def test_site_is_searchable_and_fits_a_phone(address: str) -> None:
     with browser() as opened:
-        page = opened.open(f"{address}internals/sequences.html", width=390)
+        page = opened.open(f"{address}guides/concepts.html", width=390)
         page.until("[...document.images].filter(image => image.naturalWidth).length === 3")
         assert page.value("document.documentElement.scrollWidth") <= 390
         page.open(f"{address}?q=appendfsync")
