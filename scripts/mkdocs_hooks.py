@@ -79,4 +79,5 @@ def _site_path(path: Path) -> str:
         return "contents.md"
     if path.is_relative_to(DOCS) and path.suffix in (".md", ".png", ".svg"):
         return path.relative_to(DOCS).as_posix()
-    return f"source/{path.relative_to(ROOT).as_posix().removesuffix('.md')}.md"
+    name = path.relative_to(ROOT).as_posix().removeprefix(".")  # MkDocs omits hidden directories, such as .github
+    return f"source/{name.removesuffix('.md')}.md"

@@ -110,7 +110,7 @@ async def test_invalid_payment_method_is_a_refusal(site: Site) -> None:
     site.check_books([], [])
 
 
-def test_mock_refuses_other_versions_and_parameters(site: Site) -> None:
+async def test_mock_refuses_other_versions_and_parameters(site: Site) -> None:
     sdk = site.main.stripe
     with pytest.raises(sdk.InvalidRequestError, match="API version"):
         sdk.PaymentIntent.create(amount=1, stripe_version="2026-09-30.endive")

@@ -1,6 +1,6 @@
 """``--part quick`` and ``--part rest`` divide the default tests in two.
 
-The quick part tests the main packages, on SQLite and PostgreSQL. The rest is every test for which ``is_quick``
+The quick part tests the README's features, on SQLite and PostgreSQL. The rest is every test for which ``is_quick``
 returns False, so each test is in exactly one part. The division does not depend on which servers are installed.
 
 A run that selects no tests runs the quick part. A path or an option such as ``-k`` selects from both parts.
