@@ -189,7 +189,7 @@ class Host:
             if not self.hang_s:
                 log.error(
                     "this node's disk hangs: a write has taken over %g s, and the node cannot record decisions until "
-                    "it ends. Look for disk errors (`dmesg`)",
+                    "it ends. Unless the process was suspended, look for disk errors (`dmesg`)",
                     HANG_S,
                 )
             self.hang_s = now - self._write_began_at

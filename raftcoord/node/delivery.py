@@ -212,6 +212,7 @@ class _DeliveryQueue:
         if outcome.failures:
             self._retries_in_flight.add(outcome)
         outcome.session = session
+        session.mark_outcome_sent(self._timers.time())
         outcome.attempt += 1
         outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
         events = self._delivery.events
@@ -244,9 +245,11 @@ class _DeliveryQueue:
     def _on_response(
         self, session: ParticipantSession, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None
     ) -> None:
-        session.responsive_at = self._timers.time()
+        session.mark_responsive(self._timers.time())
         if failure is None:
             session.failed_outcomes.end()
+        elif outcome.failures:
+            session.failed_outcomes.add_repeat(self._timers.time())
         elif (outcome.verdict, failure.code) not in _DAMAGE_RESPONSES:
             session.failed_outcomes.add(self._timers.time())
         if self.pending.get(outcome.txid) is not outcome:

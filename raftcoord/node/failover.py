@@ -71,9 +71,9 @@ class PrepareRequest:
         self._voted(vote)
 
     def _record_answer(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
-        """Update the facts by which instances are chosen. A refusal is neither a failure nor a sign of recovery."""
-        session.responsive_at = self._time()
-        if isinstance(vote, Vote) and vote.kind is not VoteKind.NO:
+        """Update the facts by which instances are chosen. The participant's own refusal counts as a success."""
+        session.mark_responsive(self._time())
+        if isinstance(vote, Vote) and (vote.kind is not VoteKind.NO or vote.cause is AbortCause.VOTED_NO):
             session.failed_prepares.end()
         elif vote.cause is AbortCause.PARTICIPANT_FAILED and not session.has_outage:  # it reports an outage's end
             session.failed_prepares.add(self._time())

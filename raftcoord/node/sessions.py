@@ -24,8 +24,8 @@ log: Final = logging.getLogger("raftcoord.node")
 SILENCE_S: Final = 5.0
 """An instance is avoided once it has had open requests for this long without answering any (s)."""
 
-_AVOIDANCE_S: Final = (0.0, 0.05, 0.25, 1.0)
-"""How long an instance is avoided after its first, second, third, and each later failure in a row (s).
+_AVOIDANCE_S: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
+"""How long an instance is avoided after each failure in a row (s). The last value repeats.
 
 A single failure usually comes from the payload. Avoiding every such instance would leave healthy ones idle.
 """
@@ -108,6 +108,14 @@ class FailureStreak:
         self.avoided_until = now + _AVOIDANCE_S[min(self._count, len(_AVOIDANCE_S) - 1)]
         self._count += 1
 
+    def add_repeat(self, now: float) -> None:
+        """Record the failure of a request that has failed before. It may fail everywhere, so this only decides ties."""
+        self.avoided_until = max(self.avoided_until, now)
+
+    @property
+    def has_several(self) -> bool:
+        return self._count > 1
+
     def end(self) -> None:
         self._count = 0
         self.avoided_until = 0.0
@@ -117,6 +125,8 @@ class ParticipantSession:
     """A connected instance of the participant ``name``."""
 
     __slots__ = (
+        "_outcome_sent_at",
+        "_responsive_at",
         "endpoint",
         "failed_outcomes",
         "failed_prepares",
@@ -124,7 +134,6 @@ class ParticipantSession:
         "identity",
         "instance",
         "name",
-        "responsive_at",
     )
 
     def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str) -> None:
@@ -138,8 +147,23 @@ class ParticipantSession:
         # These are separate, because an instance whose confirm is broken still votes yes.
         self.failed_prepares: Final = FailureStreak()
         self.failed_outcomes: Final = FailureStreak()
-        self.responsive_at = 0.0
-        """When the instance last answered a request, or had no open one (s)."""
+        self._responsive_at = 0.0
+        self._outcome_sent_at = 0.0
+
+    def mark_responsive(self, now: float) -> None:
+        """Record that the instance has answered a request, or has no open one."""
+        self._responsive_at = now
+
+    def mark_outcome_sent(self, now: float) -> None:
+        self._outcome_sent_at = now
+
+    def is_silent(self, now: float, for_outcome: bool) -> bool:
+        """Return whether to avoid the instance, because it has stopped answering.
+
+        It may have one slow request and idle threads, so it gets one more outcome, whose answer ends the silence. If
+        the instance hangs, that outcome is only delayed, whereas a prepare would abort.
+        """
+        return (self._outcome_sent_at if for_outcome else now) - self._responsive_at > SILENCE_S
 
 
 OnConnected = Callable[[ParticipantSession | None], None]
@@ -279,12 +303,15 @@ class Sessions:
         now = self._timers.time()
         for session in live:
             if not session.endpoint.waiting:
-                session.responsive_at = now
+                session.mark_responsive(now)
+        streaks = {each: each.failed_outcomes if for_outcome else each.failed_prepares for each in live}
+        all_fail = all(streak.has_several for streak in streaks.values())  # the requests are then to blame
 
         def rank(session: ParticipantSession) -> tuple[bool, bool, bool, int, float]:
-            avoided_until = (session.failed_outcomes if for_outcome else session.failed_prepares).avoided_until
-            is_silent = now - session.responsive_at > SILENCE_S
-            return session.has_outage, is_silent, now < avoided_until, session.endpoint.waiting, avoided_until
+            avoided_until = streaks[session].avoided_until
+            is_failing = now < avoided_until and not all_fail
+            is_silent = session.is_silent(now, for_outcome)
+            return session.has_outage, is_failing, is_silent, session.endpoint.waiting, avoided_until
 
         return min(live, key=rank, default=None)
 

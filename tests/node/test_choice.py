@@ -77,7 +77,7 @@ async def test_broken_instance_gets_few_requests(callers: int) -> None:
     bank = Bank(2)
     bank.instances[0].is_broken = True
     broken, healthy = await bank.load(callers, 10)
-    assert broken <= callers + 13
+    assert broken <= callers + 15
     assert healthy > 480
 
 
@@ -99,10 +99,19 @@ async def test_lone_instance_gets_everything() -> None:
     assert (await Bank(1).load(1, 1, lambda: FAILED))[0] >= 49
 
 
+async def test_burst_is_shared_after_payloads_that_failed_everywhere() -> None:
+    bank = Bank(2)
+    for _ in range(10):
+        await bank.send(FAILED)
+        await asyncio.sleep(0.6)
+    assert await bank.load(20, 0.001) == [10, 10]
+
+
+@pytest.mark.parametrize("other", [YES, NO], ids=["yes", "no"])
 @pytest.mark.parametrize("callers", [4, 32])
-async def test_healthy_instances_keep_their_rate_if_some_payloads_fail(callers: int) -> None:
+async def test_healthy_instances_keep_their_rate_if_some_payloads_fail(callers: int, other: Vote) -> None:
     rng = random.Random(1)
-    received = await Bank(4).load(callers, 10, lambda: FAILED if rng.random() < 0.1 else YES)
+    received = await Bank(4).load(callers, 10, lambda: FAILED if rng.random() < 0.1 else other)
     assert sum(received) > 0.93 * 4 * 10 / 0.02
 
 

@@ -23,6 +23,7 @@ from raftcoord.core.outcome_queries import RUNNING_HERE_REASON, status_for_branc
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
 from raftcoord.participants import in_doubt, worker
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
+from raftcoord.participants.records import DatabaseBusy
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.processes.ports import find_free_ports
@@ -838,6 +839,26 @@ def test_branches_finished_elsewhere_are_not_queried(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.usefixtures("impatient")
+def test_locked_branch_is_not_retried_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lock may belong to an instance that hangs, and each try blocks this instance's thread."""
+    monkeypatch.setattr(worker, "RESTORED_GRACE_S", 0.0)
+    monkeypatch.setattr(worker, "BACKOFF_S_MAX", 3_600.0)
+
+    class Locked(Gate):
+        def abort(self, txid: TxId) -> None:
+            raise DatabaseBusy("the branch's row is locked")
+
+    async def test() -> None:
+        node, participant = FakeNode(), Locked()
+        node.outcome = lambda *_: State.ABORTED
+        participant.left.add(TxId.new())
+        async with serving(participant, node) as served:
+            await async_until(lambda: served.tally.retries)
+            assert served._doubts.next_query_at() > asyncio.get_running_loop().time() + 60
+
+    run(test)
+
+
 def test_outcome_is_retried_until_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     class Reluctant(Gate):
         refusals = 3

@@ -243,6 +243,7 @@ def test_damaged_ledger_is_reported(is_voter: bool, advice: str) -> None:
 def test_hanging_disk_is_reported() -> None:
     answers = {"n1": told("leader"), "n2": told() | {"disk_hang_s": 65.0}}
     assert having(nodes.check_statuses(answers), "node n2", "disk", "65 s").verdict is Severity.ERROR
+    assert "start the unreachable" not in str(nodes.check_statuses(dict.fromkeys(answers, answers["n2"])))
 
 
 def test_unreachable_leader_is_not_called_missing() -> None:
