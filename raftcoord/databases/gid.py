@@ -22,9 +22,6 @@ PREFIX: Final = "rc1."
 XA_FORMAT: Final = 1
 """The default formatID of XA START."""
 
-XA_PART_BYTES_MAX: Final = 64
-"""The maximum length of a gtrid or bqual (MAXGTRIDSIZE and MAXBQUALSIZE in the XA specification)."""
-
 POSTGRESQL_BYTES_MAX: Final = 199
 """The maximum gid length that PREPARE TRANSACTION accepts."""
 

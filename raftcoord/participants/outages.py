@@ -18,12 +18,6 @@ _CONNECTION_ERRORS: Final = frozenset(
 _UNREACHABLE_ERRNOS: Final = (errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
 _PERMANENT_ERRORS: Final = (ConfigError, LocalProtocolError, LoginRefused, SqlError, sqlite3.Error)
 
-FIRST_SWEEP_KEEPS_MS: Final = 3_600_000
-"""A worker's first sweep keeps the branches within this time of the newest finished one, even if they have expired.
-
-After a long stop, the nodes can repeat the last commits. Older branches must go, because a process may sweep only once.
-"""
-
 
 class StoreUnavailable(ParticipantFailed):
     """A request failed because of an outage. The worker logs the outage instead of each request."""

@@ -188,10 +188,6 @@ class LocalCluster:
         """Kill the participant with SIGKILL and wait for it to exit. Returns False if it was not running."""
         return self._participant_process(name).kill()
 
-    def participant_pid(self, name: str) -> int | None:
-        """Return the participant's pid, or None if it is not running."""
-        return self._participant_process(name).pid
-
     def participants(self) -> list[str]:
         """Return the names of all participants that were started on this machine."""
         return sorted(path.name.split(".")[1] for path in self.config.data_dir.glob("participant.*.pid"))

@@ -54,13 +54,6 @@ class Registry(dict[str, _F]):
         found = self._find_or_explain(name, source)
         return None if isinstance(found, str) else found
 
-    def stored_names(self) -> tuple[str, ...]:
-        """Return the names of the jobs that this process may be able to run."""
-        functions = self.copy()
-        return tuple(
-            dict.fromkeys([*functions, *(name for each in functions.values() for name in _get_former_job_names(each))])
-        )
-
     def explain_unrunnable(self, name: str, source: str | None, arguments: str | None, result: str | None) -> str:
         """Explain why this process cannot run a job, or return "" if it can. The text never includes stored values."""
         found = self._find_or_explain(name, source)

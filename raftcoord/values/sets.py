@@ -58,12 +58,20 @@ def _sort_fields(value: Any, dump: Callable[[Any], Any]) -> Any:
         if result is value:
             result = copy.copy(value)  # a constructor would run the application's validation again
         if hasattr(value, "__struct_fields__"):
-            from msgspec.structs import force_setattr
-
-            force_setattr(result, name, ordered)
+            result = _set_struct_field(result, name, ordered)
         else:
             object.__setattr__(result, name, ordered)
     return result
+
+
+def _set_struct_field(struct: Any, name: str, value: Any) -> Any:
+    """Return ``struct``, or a copy of it, with the new value. It may be frozen."""
+    from msgspec import structs
+
+    if not hasattr(structs, "force_setattr"):  # before 0.18.5, whose replace does not call __post_init__
+        return structs.replace(struct, **{name: value})
+    structs.force_setattr(struct, name, value)
+    return struct
 
 
 def _list_sent_fields(value: Any) -> list[str]:

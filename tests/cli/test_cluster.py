@@ -336,7 +336,7 @@ def test_down_stops_nodes_and_participants(tmp_path: Path) -> None:
         cluster.start_participant("bank-a", tmp_path / "a.db")
         assert shell.json("down")["stopped"] == ["participant bank-a", "node n1"]
         assert cluster.pid("n1") is None
-        assert cluster.participant_pid("bank-a") is None
+        assert cluster._participant_process("bank-a").pid is None
         assert shell.json("down")["stopped"] == []
         assert shell.json("up", "-d")["started"] == ["n1"]
     finally:

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from raftcoord import LocalProtocolError, txid_for
+from raftcoord.api.payloads import validate_payloads
 from raftcoord.values.plain import to_plain
 
 
@@ -38,3 +39,11 @@ def test_sending_a_set_leaves_the_model_unchanged() -> None:
     order = Order({"a", "b"})
     assert to_plain(order, "the payload") in ({"SEATS": ["a", "b"]}, {"SEATS": ["b", "a"]})
     assert order.seats == {"a", "b"}
+
+
+def test_struct_with_a_set_works_on_msgspec_0_18(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Tagged(msgspec.Struct, frozen=True):
+        tags: frozenset[str]
+
+    monkeypatch.delattr(msgspec.structs, "force_setattr", raising=False)
+    assert validate_payloads({"a": Tagged(frozenset("hgfedcba"))}) == {"a": {"tags": list("abcdefgh")}}

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from raftcoord import LocalProtocolError, TxId, limits
 from raftcoord.databases import gid
-from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, XA_PART_BYTES_MAX
+from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX
+from tests.databases.xa import XA_PART_BYTES_MAX
 
 CLUSTER = "0123456789abcdef"
 TXID = TxId.parse("01a1ffb8d82170638f1d83752131d4de")

@@ -15,7 +15,7 @@ from pymysql.constants import COMMAND
 from raftcoord import Aborted, Client, ConfigError, LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.fences import ensure_table
-from raftcoord.databases.gid import XA_PART_BYTES_MAX, Gid
+from raftcoord.databases.gid import Gid
 from raftcoord.databases.mariadb.drivers import PyMySqlSession
 from raftcoord.databases.mariadb.server import BINLOG_SETTINGS
 from raftcoord.databases.programs import BranchStatus, CannotPrepare, Result, SqlError, Statement
@@ -26,6 +26,7 @@ from raftcoord.participants.records import Records
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, MariaDbBank, SqliteBank
 from tests.databases.connections import nightly
+from tests.databases.xa import XA_PART_BYTES_MAX
 
 MY = get_database("mariadb").dialect
 

@@ -383,7 +383,7 @@ def test_only_resolver_inherits_database_passwords(tmp_path: Path, monkeypatch: 
         inherited = {}
         for what, pid in (
             ("node", cluster.pid("n1")),
-            ("participant", cluster.participant_pid("bank-a")),
+            ("participant", cluster._participant_process("bank-a").pid),
             ("resolver", cluster.resolver.pid),
         ):
             pairs = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
@@ -424,7 +424,7 @@ def test_throwaway_cluster_exits_when_parent_is_killed(tmp_path: Path) -> None:
         try:
             assert parent.stdout is not None
             assert parent.stdout.readline() == "up\n"
-            pids = [cluster.pid("n1"), cluster.participant_pid("bank-a")]
+            pids = [cluster.pid("n1"), cluster._participant_process("bank-a").pid]
             assert None not in pids
             parent.kill()
             parent.wait()

@@ -189,7 +189,6 @@ def test_moved_function_is_found_only_in_same_program(
     old, new = deploy(**before).notify, deploy(**after).notify
     assert found(old) is (new if is_found else None)
     assert explain_unrunnable(old) == "" if is_found else "another program's function" in explain_unrunnable(old)
-    assert "notify" in functions.TASKS.stored_names()
     assert functions.TASKS.find("notify", None) is new
 
 
