@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
-from tests.releases.commits import LATEST, RELEASE_0_10
+from tests.releases.commits import LATEST
 from tests.releases.sources import ROOT, unpack
 from tests.support.paths import program_environment
 
@@ -68,7 +68,7 @@ class Pair:
         return self._run(self._release if is_earlier else "", program, arguments)
 
     def _check(self, program: Callable[..., Any], arguments: tuple[Any, ...], expected: dict[str, Any]) -> None:
-        if self._release not in (LATEST, RELEASE_0_10) and os.environ.get("RAFTCOORD_OLDER_PAIRS") != "1":
+        if self._release != LATEST and os.environ.get("RAFTCOORD_OLDER_PAIRS") != "1":
             expected = {"": expected[""]}
         for release, result in sorted(expected.items()):  # this release first, because a missing commit skips the rest
             found = self._run(release, program, arguments)

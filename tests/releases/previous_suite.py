@@ -30,17 +30,16 @@ NOT_PUBLIC: Final = {
 DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py")
 """Helpers that implement a private interface, and therefore come from this release."""
 
-EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
-    "It expects the error to end before the advice on seconds.": (
-        "tests/testing/test_exactly_once_page.py::test_txid_for_refuses_invalid_arguments[wrong4-",
-    ),
-    "It runs this release's docstring with the variable names of the earlier one.": (
-        "tests/client/test_docstrings.py::test_docstring_example_runs[txid_for]",
-    ),
-    "It expects BEGIN on the wire, which is now START TRANSACTION because of sql_mode=ORACLE.": (
-        "tests/participants/test_groups.py::test_round_trips_on_the_wire[mariadb-",
-    ),
-}
+REPLACED: Final = (
+    "tests/cli/test_cluster.py",
+    "tests/databases/test_gid.py",
+    "tests/databases/test_mariadb.py",
+    "tests/databases/xa.py",
+    "tests/steps/test_functions.py",
+)
+"""Files that used a private name which no longer exists. They come from this release too."""
+
+EXCLUDED: Final[dict[str, tuple[str, ...]]] = {}
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
 
@@ -52,7 +51,7 @@ def main() -> int:
         subprocess.run(["tar", "-x"], input=packed.stdout, cwd=directory, check=True)
         for package in ("raftcoord", "cli"):
             Path(directory, package).symlink_to(ROOT / package)
-        for name in DOUBLES:
+        for name in (*DOUBLES, *REPLACED):
             shutil.copy(ROOT / name, Path(directory, name))
         options = [f"--ignore=tests/{name}" for names in NOT_PUBLIC.values() for name in names.split()]
         deselected = shlex.join(f"--deselect={name}" for names in EXCLUDED.values() for name in names)
