@@ -218,7 +218,8 @@ def _signature(node: ast.FunctionDef | ast.AsyncFunctionDef, function: Any) -> s
         if type(value) in (int, float, str):
             arguments.kw_defaults[index] = ast.Constant(value)
     node.body = []
-    node.decorator_list = [each for each in node.decorator_list if not ast.unparse(each).startswith("tracked(")]
+    private = ("tracked(", "any_signature")
+    node.decorator_list = [each for each in node.decorator_list if not ast.unparse(each).startswith(private)]
     first, *rest = re.split(r"(?<=,) (?=\**\w+:)", ast.unparse(node).removesuffix(":"))
     lines = first.splitlines()
     for parameter in rest:

@@ -294,7 +294,10 @@ class Host:
             self._write_in_thread(store, flush)
         else:
             store()
-            flush(self._loop.time())
+            synced_at = self._loop.time()
+            if synced_at - now > HANG_S:
+                log.warning("a write to this node's disk has blocked the node for %.0f s", synced_at - now)
+            flush(synced_at)
             self._store_ledger(now)
             if self._has_work:
                 self.wake()

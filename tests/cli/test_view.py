@@ -35,6 +35,12 @@ def test_wait_for_leader_timeout_explains_each_unreachable_node(
     assert "n2 has exited; check its log: raftcoord node logs n2" in str(refused.value)
 
 
+def test_hanging_disk_is_not_blamed_on_a_branch() -> None:
+    answers: Any = {"n1": {"damages": 0, "disk_hang_s": 74.0, "oldest_open_ms": 1, "wall_ms": 74_000}}
+    [warning] = view.ClusterView("demo", answers)._warnings()
+    assert "the disk of n1 hangs" in warning.plain
+
+
 def test_releases_are_shown_only_if_they_differ() -> None:
     def warnings(*releases: str) -> list[str]:
         answers: Any = {f"n{at}": {"damages": 0, "version": name} for at, name in enumerate(releases, 1)}

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftcoord import Client, Declined, StorageError, testing
+from raftcoord import Client, Declined, StorageError, TxId, testing
 from raftcoord.participants import worker
 from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.interface import Commit
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.votes import VoteNo
 from tests.support.until import until
@@ -184,3 +186,19 @@ def test_instance_logs_a_function_that_hangs(
         until(lambda: f"has not finished the prepare of transaction {outcome.txid}" in caplog.text)
     finally:
         stock.may_run.set()
+
+
+def test_repeated_outcome_waits_only_once_for_a_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(Stock(tmp_path)) as stock, closing(sqlite3.connect(tmp_path / "stock.db")) as hanging:
+        txid, tries = TxId.new(), []
+        stock.prepare(txid, "tea")
+        stock._start_threads(lambda: None)
+        serve = stock._serve_in_transaction
+        monkeypatch.setattr(stock, "_serve_in_transaction", lambda *given: tries.append(given) or serve(*given))
+        hanging.execute("BEGIN IMMEDIATE")
+        for expected in (4, 5):
+            [(_, reply)] = stock.run([Commit(txid)])
+            assert isinstance(reply, StorageError)
+            assert len(tries) == expected
+        hanging.rollback()
+        assert [reply for _, reply in stock.run([Commit(txid)])] == [None]

@@ -317,6 +317,8 @@ class Metrics(Collector):
         yield _gauge(
             "raftcoord_open_transactions", "Decided transactions that a branch has not acknowledged", status["open"]
         )
+        if status["disk_hang_s"]:  # the ledger is out of date, so its ages would blame the branches
+            ages_s = []
         age_s = max(0.0, ages_s[0]) if ages_s else 0.0
         yield _gauge("raftcoord_open_oldest_age_seconds", "Time since the oldest open transaction was decided", age_s)
         aged = GaugeMetricFamily(
