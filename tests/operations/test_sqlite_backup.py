@@ -44,6 +44,8 @@ def test_backup_and_restore_after_sigkill(tmp_path: Path) -> None:
     pay_and_crash("saved")
     subprocess.run(["sh", "-ec", back_up], cwd=tmp_path, check=True)
     pay_and_crash("lost")
+    (tmp_path / "bob.db").unlink()
+    assert subprocess.run(["sh", "-ec", back_up], cwd=tmp_path, check=False).returncode != 0
     subprocess.run(["sh", "-ec", restore], cwd=tmp_path, check=True)
     pay_and_crash("later")
     assert read_rows(url) == sorted((f"{name} {number}", "paid") for name in ("saved", "later") for number in range(50))
