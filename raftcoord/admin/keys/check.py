@@ -83,9 +83,13 @@ class KeyCheck:
                 self.judgements[key] = Judgement(KeyState.UNKNOWN, doubt)
 
     def _search_later_attempts(self) -> dict[SubmitKey, int]:
-        """Remove the unpaid keys' attempts from ``unexplained``, and return the last one that was found for each."""
+        """Remove the attempts of unpaid and unknown keys from ``unexplained``, and return each key's last one."""
         times = {txid.ms for txid in self.unexplained}
-        suspects = [key for key in self._list_unpaid() if key.created_ms in times]
+        suspects = [
+            key
+            for key, (state, _) in self.judgements.items()
+            if state is not KeyState.COMMITTED and key.created_ms in times
+        ]
         found: dict[SubmitKey, int] = {}
         if not suspects:
             return found
@@ -110,5 +114,7 @@ class KeyCheck:
             for txid in page:
                 key = self._explained[txid]
                 branches = {name: states[name][txid] for name in self._requests[key] if name in states}
+                if BranchState.UNKNOWN in branches.values() and (writers := self._reader.fetch_writers(txid)):
+                    branches = {name: state for name, state in branches.items() if name in writers}
                 if reason := describe_partial_commit(txid, branches):
                     self.judgements[key] = Judgement(KeyState.COMMITTED, reason)
