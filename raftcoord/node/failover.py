@@ -54,6 +54,7 @@ class PrepareRequest:
     def send(self, session: ParticipantSession, timeout_ms: int) -> None:
         """Send the request to ``session``. Raises LocalProtocolError if it cannot be sent."""
         self._until = self._time() + timeout_ms / 1000
+        session.mark_prepare_sent(self._time(), self._until)
         session.endpoint.prepare(self._txid, self._payload, timeout_ms, partial(self._on_vote, session), self._is_call)
 
     def _on_vote(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:

@@ -8,6 +8,7 @@ the name of a resource in cluster.yaml, because the resolver finishes the branch
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
@@ -22,7 +23,7 @@ from raftcoord.types import Payload, TxId, Verdict, Vote
 log: Final = logging.getLogger("raftcoord.node")
 
 SILENCE_S: Final = 5.0
-"""An instance is avoided once it has had open requests for this long without answering any (s)."""
+"""The least time that an instance has to answer before it is avoided, even if a prepare's timeout is shorter (s)."""
 
 _AVOIDANCE_S: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
 """How long an instance is avoided after each failure in a row (s). The last value repeats.
@@ -97,14 +98,17 @@ class FailureStreak:
     An instance that fails at once has no open requests, so without this record it would look idle.
     """
 
-    __slots__ = ("_count", "avoided_until")
+    __slots__ = ("_count", "avoided_until", "began_at")
 
     def __init__(self) -> None:
         self._count = 0
         self.avoided_until = 0.0
         """The time until which other instances are preferred (s), or 0. Afterwards, they are preferred on ties."""
+        self.began_at = 0.0
 
     def add(self, now: float) -> None:
+        if not self._count:
+            self.began_at = now
         self.avoided_until = now + _AVOIDANCE_S[min(self._count, len(_AVOIDANCE_S) - 1)]
         self._count += 1
 
@@ -125,8 +129,8 @@ class ParticipantSession:
     """A connected instance of the participant ``name``."""
 
     __slots__ = (
+        "_answer_due_at",
         "_outcome_sent_at",
-        "_responsive_at",
         "endpoint",
         "failed_outcomes",
         "failed_prepares",
@@ -134,6 +138,7 @@ class ParticipantSession:
         "identity",
         "instance",
         "name",
+        "responsive_at",
     )
 
     def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str) -> None:
@@ -147,23 +152,29 @@ class ParticipantSession:
         # These are separate, because an instance whose confirm is broken still votes yes.
         self.failed_prepares: Final = FailureStreak()
         self.failed_outcomes: Final = FailureStreak()
-        self._responsive_at = 0.0
+        self.responsive_at = 0.0
+        """When the instance last answered a request, or had no open one (s)."""
+        self._answer_due_at = math.inf
         self._outcome_sent_at = 0.0
 
     def mark_responsive(self, now: float) -> None:
         """Record that the instance has answered a request, or has no open one."""
-        self._responsive_at = now
+        self.responsive_at = now
+        self._answer_due_at = math.inf
+
+    def mark_prepare_sent(self, now: float, deadline: float) -> None:
+        self._answer_due_at = min(self._answer_due_at, max(deadline, now + SILENCE_S))
 
     def mark_outcome_sent(self, now: float) -> None:
         self._outcome_sent_at = now
 
     def is_silent(self, now: float, for_outcome: bool) -> bool:
-        """Return whether to avoid the instance, because it has stopped answering.
+        """Return whether to avoid the instance, because it has answered nothing during a prepare's whole timeout.
 
-        It may have one slow request and idle threads, so it gets one more outcome, whose answer ends the silence. If
-        the instance hangs, that outcome is only delayed, whereas a prepare would abort.
+        A request that is merely slow proves nothing, because the instance may have idle threads. For the same reason,
+        it can get one more outcome, whose answer ends the silence. Unlike a prepare, an outcome is only delayed.
         """
-        return (self._outcome_sent_at if for_outcome else now) - self._responsive_at > SILENCE_S
+        return (self._outcome_sent_at if for_outcome else now) > self._answer_due_at
 
 
 OnConnected = Callable[[ParticipantSession | None], None]
@@ -305,11 +316,12 @@ class Sessions:
             if not session.endpoint.waiting:
                 session.mark_responsive(now)
         streaks = {each: each.failed_outcomes if for_outcome else each.failed_prepares for each in live}
-        all_fail = all(streak.has_several for streak in streaks.values())  # the requests are then to blame
+        # Failures count against an instance only if another has worked since. Otherwise the requests may be to blame.
+        worked_at = max((each.responsive_at for each in live if not streaks[each].has_several), default=-math.inf)
 
         def rank(session: ParticipantSession) -> tuple[bool, bool, bool, int, float]:
             avoided_until = streaks[session].avoided_until
-            is_failing = now < avoided_until and not all_fail
+            is_failing = now < avoided_until and worked_at >= streaks[session].began_at
             is_silent = session.is_silent(now, for_outcome)
             return session.has_outage, is_failing, is_silent, session.endpoint.waiting, avoided_until
 

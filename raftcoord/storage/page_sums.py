@@ -81,8 +81,6 @@ class PageSums:
         """One checksum per page, in page order, or None if node.db needs a full integrity check."""
         self._moving: dict[int, set[int]] | None = None
         """Checksums of the page versions in node.db-wal, keyed by page number. None until first read."""
-        self.has_found_damage = False
-        """Whether a checkpoint has found a page that is not as it was written."""
         self._db = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def close(self) -> None:
@@ -134,11 +132,7 @@ class PageSums:
             for first, count in _iter_runs([page for page in pages if 0 < page <= known]):
                 damaged = self._find_damaged_page(first, count)
                 if damaged is not None:
-                    self.has_found_damage = True
-                    self._invalidate(
-                        f"page {damaged} of {self._path} is not as it was written. If another program has run a "
-                        "checkpoint on the file, restart this node; otherwise run `raftcoord doctor`"
-                    )
+                    self._invalidate(f"page {damaged} of {self._path} is not as it was written; restart this node soon")
                     return []
         except OSError as error:
             self._invalidate(f"the pages of {self._path} cannot be compared with their checksums: {error}")

@@ -52,10 +52,10 @@ class Bank:
         for number, instance in enumerate(self.instances):
             self.sessions.add("bank", str(number), instance)
 
-    def send(self, payload: Any = YES) -> asyncio.Future[Vote]:
+    def send(self, payload: Any = YES, timeout_ms: int = 4_000) -> asyncio.Future[Vote]:
         vote = asyncio.get_running_loop().create_future()
         request = PrepareRequest(self.sessions, self.timers.time, TxId.new(), payload, vote.set_result, lambda: True)
-        request.send(self.sessions.pick("bank"), 60_000)
+        request.send(self.sessions.pick("bank"), timeout_ms)
         return vote
 
     async def load(self, callers: int, seconds: float, payload: Callable[[], Vote] = lambda: YES) -> list[int]:
@@ -76,8 +76,9 @@ class Bank:
 async def test_broken_instance_gets_few_requests(callers: int) -> None:
     bank = Bank(2)
     bank.instances[0].is_broken = True
+    await bank.load(callers, 0.1)  # until the healthy instance has answered
     broken, healthy = await bank.load(callers, 10)
-    assert broken <= callers + 15
+    assert broken <= 11
     assert healthy > 480
 
 
@@ -124,6 +125,24 @@ async def test_instance_that_has_stopped_answering_is_avoided() -> None:
     bank.instances[0].takes_s = 0.02
     await hanging
     assert (await bank.load(8, 1))[0] > 45
+
+
+async def test_request_within_its_timeout_is_not_a_hang() -> None:
+    bank = Bank(2)
+    bank.instances[0].takes_s = 12
+    bank.send(timeout_ms=60_000)
+    bank.instances[0].takes_s = 0.02
+    await asyncio.sleep(6)
+    assert await bank.load(15, 0.001) == [7, 8]
+
+
+async def test_bad_payloads_do_not_send_a_request_to_a_busy_instance() -> None:
+    bank = Bank(2)
+    bank.instances[0].takes_s = 3
+    bank.send()
+    for _ in range(4):
+        await bank.send(FAILED)
+    assert bank.instances[0].received == 1
 
 
 @pytest.mark.parametrize("callers", [4, 6, 16])

@@ -189,11 +189,11 @@ async def test_outcomes_avoid_an_instance_that_fails_them() -> None:
         assert (len(first.heard), len(second.heard)) == (4, 3)
 
 
-async def test_instance_with_one_slow_request_and_idle_threads_gets_work_again() -> None:
+async def test_instance_with_one_hanging_request_and_idle_threads_gets_work_again() -> None:
     async with serving_one() as served:
         first, _ = await join(served, SILENCE, YES)
         client, slow = await Caller.of(served), new_txid()
-        response = client.begin("submit", slow, {"bank": "pay"}, 60_000, "decided")
+        response = client.begin("submit", slow, {"bank": "pay"}, 1_000, "decided")
         await first.hears("prepare", slow)
         first.script["prepare"] = YES
         await asyncio.sleep(6)

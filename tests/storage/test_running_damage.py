@@ -191,14 +191,13 @@ def test_failed_lookups_are_logged_once(sample: Sample, tmp_path: Path, caplog: 
     assert caplog.text.count("node.db is damaged") == 1
 
 
-def test_damage_that_a_checkpoint_finds_is_shown(sample: Sample, tmp_path: Path) -> None:
-    directory = shutil.copytree(sample.directory, tmp_path / "n1")
-    with closing(opened(directory)) as db:
-        db.write(write(hard_state=(1, 1), peers={"n2": "22" * 16}))
-        [page] = iter_pages(directory / "node.db", "meta")
-        flip(directory / "node.db", page + 1_000, 0)
+def test_checkpoint_by_another_program_is_not_damage(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as db, closing(sqlite3.connect(tmp_path / "node.db")) as other:
+        db.write(write(changes=puts(decision(1))))
+        other.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        db.write(write(changes=puts(decision(2))))
         db._checkpoint("PASSIVE")
-        assert db.is_corrupt
+        assert not db.is_corrupt
 
 
 @pytest.mark.parametrize("dating", DATINGS)
