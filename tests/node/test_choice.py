@@ -145,6 +145,17 @@ async def test_bad_payloads_do_not_send_a_request_to_a_busy_instance() -> None:
     assert bank.instances[0].received == 1
 
 
+async def test_old_failure_does_not_send_a_request_to_a_busy_instance() -> None:
+    bank = Bank(2)
+    await bank.send(FAILED)
+    await bank.load(1, 1)
+    bank.instances[1].takes_s = 3
+    bank.send()
+    await bank.send(FAILED)
+    await bank.send()
+    assert bank.instances[0].received == 2
+
+
 @pytest.mark.parametrize("callers", [4, 6, 16])
 async def test_slow_instances_keep_their_rate(callers: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.node.sessions.SILENCE_S", 0.05)
