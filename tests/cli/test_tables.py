@@ -159,7 +159,11 @@ def crash_matrix_table() -> PrintedTable:
 
 def survivors() -> PrintedTable:
     last = SimpleNamespace(index=1_234_567, term=12)
-    found = [SimpleNamespace(directory="/var/lib/raftcoord/n1", node="n1", last=last, nodes=("n1", "n2", "n3"))]
+    found = [
+        SimpleNamespace(
+            directory="/var/lib/raftcoord/n1", applied=1_234_560, node="n1", last=last, nodes=("n1", "n2", "n3")
+        )
+    ]
     return backup._survivors_table(found, found[0])  # type: ignore[arg-type]
 
 

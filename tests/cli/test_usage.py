@@ -207,7 +207,8 @@ def test_status_explains_each_unreachable_node(config: str) -> None:
 def test_stopped_node_cannot_be_signalled(config: str) -> None:
     for verb in ("kill", "pause", "resume"):
         says = error_message("node", verb, "n1", "-c", config)
-        assert says == f"node n1 is not running on this machine; start it with: raftcoord node start n1 -c {config}"
+        assert says.startswith("node n1 is not running on this machine; start its service")
+        assert says.endswith(f"raftcoord node start n1 -c {config}")
     assert run("node", "stop", "n1", "-c", config).stdout == "node n1 was not running\n"
     assert "there is no node 'n9'" in error_message("node", "kill", "n9", "-c", config)
     assert "a log is created only when" in error_message("node", "logs", "n1", "-c", config)

@@ -149,7 +149,7 @@ def ready_servers(tmp_path: Path, *, user: int, missing: str, apt_get: str, **se
     )
     programs = ("redis-server", "valkey-server", "mongod", "nginx", "helm")
     present = [name for name in programs if name not in missing.split()]
-    for_hosts = ("ip", "nft", "bwrap", "systemd-analyze", "useradd", "curl", "mount", "openssl")
+    for_hosts = ("ip", "nft", "bwrap", "systemd-analyze", "useradd", "curl", "mount", "openssl", "sqlite3")
     stubs = make_stub_programs(tmp_path / "bin", "apt-get", "micromamba", "pgbouncer", *for_hosts, *present)
     (stubs / "apt-get").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/apt\n[ {apt_get} = works ]\n')
     (stubs / "micromamba").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/conda\n')

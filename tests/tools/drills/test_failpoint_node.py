@@ -143,7 +143,7 @@ def test_fsync_delay_is_applied(
 ) -> None:
     slept: list[float] = []
     monkeypatch.setattr(
-        failpoints, "time", SimpleNamespace(sleep=slept.append)
+        failpoints, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept))
     )  # patching time.sleep itself would affect other threads
     with (tmp_path / "journal").open("wb") as file:
         SlowJournalDisk(rigged(FailpointConfig()).sync_delay_s).sync(file.fileno())
