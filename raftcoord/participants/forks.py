@@ -6,6 +6,9 @@ record. Another process can then delete the -wal file, and with it the commits t
 An idle participant therefore closes its connections before a fork, and reconnects on demand. A fork does not wait for
 a busy one, because the user's function may be waiting for the child. If that child uses the file, it logs a warning.
 
+After such a fork, the parent keeps its connections open. Reconnecting would replace the -wal file, and the child would
+delete the new one when it closes its inherited connection, for example at its exit.
+
 The state is kept here, because a job's hash includes the attributes of a captured participant (steps/captures.py).
 """
 
@@ -89,8 +92,9 @@ def using(owner: Owner) -> Iterator[None]:
 def _before_fork() -> None:
     _lock.acquire()  # until after the fork, so that no thread reconnects in between
     for owner, file in list(_files.items()):
-        is_idle = file.opened_by == os.getpid() and not file.users
-        if is_idle and file.can_reconnect:
+        if file.users:
+            file.can_reconnect = False
+        if file.can_reconnect and file.opened_by == os.getpid():
             owner.close()
 
 

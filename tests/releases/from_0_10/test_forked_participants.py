@@ -104,6 +104,33 @@ def fork_during_requests() -> list[int]:
     return [account.calls, read_balance()]
 
 
+def close_inherited_connection_late() -> int:
+    """Return the balance after the parent's crash. Its first child only runs an exit handler, after that crash."""
+
+    def close_later(account: Account) -> None:
+        theirs.recv()
+        account.close()
+        theirs.send(True)
+
+    class Forking(Account):
+        def reserve(self, db: Any, cents: int) -> None:
+            if cents == 1:
+                in_thread(FORK.Process(target=close_later, args=[self]).start)
+
+    def serve_and_crash() -> None:
+        account = Forking("bob", URL)
+        deposit(account, 1)
+        in_child()
+        deposit(account, 10)
+        os._exit(0)
+
+    ours, theirs = FORK.Pipe()
+    in_child(serve_and_crash)
+    ours.send(True)
+    assert ours.poll(60)
+    return read_balance()
+
+
 def fork_and_change_directory() -> int:
     Path("50%41 #?é/reports").mkdir(parents=True)
     os.chdir("50%41 #?é")
@@ -149,6 +176,10 @@ def test_parent_can_keep_using_its_participant(pair: Pair) -> None:
     pair.same(fork_during_requests, result=[1, 1])
     pair.same(fork_and_change_directory, result=1)
     pair.same(fork_and_rename_directory, result=1)
+
+
+def test_commits_of_the_parent_survive_the_exit_of_an_earlier_child(pair: Pair) -> None:
+    pair.same(close_inherited_connection_late, result=11)
 
 
 @pytest.mark.parametrize(("story", "warnings"), [("inherited bank", 1), ("inherited connection", 1), ("safe", 0)])
