@@ -107,7 +107,9 @@ class FailureStreak:
         self.began_at = 0.0
 
     def add(self, now: float) -> None:
-        if not self.has_several:  # a single failure can be old, because the instance then loses every tie
+        # Earlier failures can be old, because the instance then loses every tie and has no chance to succeed.
+        is_after_pause = now > self.avoided_until + _AVOIDANCE_S[-1]
+        if is_after_pause or not self.has_several:
             self.began_at = now
         self.avoided_until = now + _AVOIDANCE_S[min(self._count, len(_AVOIDANCE_S) - 1)]
         self._count += 1

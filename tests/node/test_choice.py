@@ -145,12 +145,15 @@ async def test_bad_payloads_do_not_send_a_request_to_a_busy_instance() -> None:
     assert bank.instances[0].received == 1
 
 
-async def test_old_failure_does_not_send_a_request_to_a_busy_instance() -> None:
+@pytest.mark.parametrize("attempts", [1, 3, 5])
+async def test_old_failures_do_not_send_a_request_to_a_busy_instance(attempts: int) -> None:
     bank = Bank(2)
-    await bank.send(FAILED)
-    await bank.load(1, 1)
+    for _ in range(attempts):
+        await bank.send(FAILED)
+    await bank.load(1, 2)
     bank.instances[1].takes_s = 3
     bank.send()
+    await asyncio.sleep(0.1)
     await bank.send(FAILED)
     await bank.send()
     assert bank.instances[0].received == 2
