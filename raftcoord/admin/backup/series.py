@@ -1,7 +1,8 @@
 """A directory of backups: names new ones, deletes expired ones, and finds the newest.
 
 Backups of one cluster id are ordered by their log index, because a recent backup of a stale node has fewer decisions
-than an earlier one of the leader. A recovery advances the index.
+than an earlier one of the leader. A recovery advances the index. If the indexes are equal, a backup of a damaged ledger
+counts as the older one.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftcoord.admin.backup.archive import Manifest, peek_manifest
+from raftcoord.admin.backup.archive import Manifest, peek_manifest, read_warning
 from raftcoord.errors import ConfigError, CorruptionError, StorageError
 
 _NAME: Final = re.compile(r"ledger-\d{8}T\d{6}Z")
@@ -50,8 +51,12 @@ def delete_expired(directory: Path, made: Manifest, keep_days: int) -> Iterator[
 def find_newest(directory: Path) -> Path:
     """Return the newest backup in ``directory``. Raises RaftcoordError if there is none, or the choice is unclear."""
     manifests = _read_manifests(directory)
-    readable = [(each.index, each.made_at_ms, path, each.cluster) for path, each in manifests.items() if each]
-    newest = {cluster: (path, at_ms) for _, at_ms, path, cluster in sorted(readable)}
+    readable = [
+        (each.index, not read_warning(path), each.made_at_ms, path, each.cluster)
+        for path, each in manifests.items()
+        if each
+    ]
+    newest = {cluster: (path, at_ms) for *_, at_ms, path, cluster in sorted(readable)}
     if not newest:
         raise ConfigError(f"{directory} has no backup that this user can read; specify a file of `raftcoord backup`")
     if len(newest) > 1:

@@ -136,5 +136,23 @@ def test_rescue_copies_the_rows_and_keeps_earlier_backups(config: Config, backup
     hide_last_row(config.node("n1").data_dir / "node.db", "decisions_by_flags")
     code, rescued = run(config, "backup", backups, "--node", "n1", "--keep-days", 2, "--rescue")
     assert (code, rescued["ledger_corrupt"]) == (0, True)
-    assert run(config, "restore", backups, "--check")[1]["ledger_corrupt"]
+    assert run(config, "restore", rescued["file"], "--check")[1]["ledger_corrupt"]
     assert rescued["crc32"] == run(config, "restore", earlier, "--check")[1]["crc32"]
+
+
+def test_restore_takes_a_rescued_backup_only_if_it_is_later(config: Config, backups: Path) -> None:
+    back_up(config, "n2", backups, 2)
+    intact = back_up(config, "n1", backups, 1)
+    hide_last_row(config.node("n1").data_dir / "node.db", "decisions")
+    _, rescued = run(config, "backup", backups, "--node", "n1", "--rescue")
+    assert series.find_newest(backups) == intact
+    intact.unlink()
+    assert series.find_newest(backups) == Path(rescued["file"])
+
+
+def test_recover_names_the_rescue_of_a_damaged_survivor(config: Config) -> None:
+    damaged, stale = config.node("n1").data_dir, config.node("n2").data_dir
+    hide_last_row(damaged / "node.db", "decisions")
+    done = CliRunner().invoke(main, ["recover", "--check", str(damaged), str(stale), "-c", str(config.path)])
+    assert done.exit_code == 0
+    assert "raftcoord backup --rescue" in done.stderr
