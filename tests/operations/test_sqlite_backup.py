@@ -42,10 +42,11 @@ def test_backup_and_restore_after_sigkill(tmp_path: Path) -> None:
 
     back_up, restore = re.findall(r"```sh\n(.*?)```", section("backup.md", "SQLite participants"), re.S)
     pay_and_crash("saved")
-    subprocess.run(["sh", "-ec", back_up], cwd=tmp_path, check=True)
+    subprocess.run(["sh", "-ec", back_up], cwd=tmp_path, check=True, umask=0o022)
     pay_and_crash("lost")
     (tmp_path / "bob.db").unlink()
     assert subprocess.run(["sh", "-ec", back_up], cwd=tmp_path, check=False).returncode != 0
-    subprocess.run(["sh", "-ec", restore], cwd=tmp_path, check=True)
+    subprocess.run(["sh", "-ec", restore], cwd=tmp_path, check=True, umask=0o022)
+    assert [(tmp_path / name).stat().st_mode & 0o777 for name in ("bob-copy.db", "bob.db")] == [0o600, 0o600]
     pay_and_crash("later")
     assert read_rows(url) == sorted((f"{name} {number}", "paid") for name in ("saved", "later") for number in range(50))
