@@ -6,9 +6,6 @@ record. Another process can then delete the -wal file, and with it the commits t
 An idle participant therefore closes its connections before a fork, and reconnects on demand. A fork does not wait for
 a busy one, because the user's function may be waiting for the child. If that child uses the file, it logs a warning.
 
-After such a fork, the parent keeps its connections open. Reconnecting would replace the -wal file, and the child would
-delete the new one when it closes its inherited connection, for example at its exit.
-
 The state is kept here, because a job's hash includes the attributes of a captured participant (steps/captures.py).
 """
 
@@ -61,6 +58,15 @@ def get_absolute_path(owner: Owner) -> Path:
     return _files[owner].absolute_path
 
 
+def is_inherited(owner: Owner) -> bool:
+    """Return whether the connections of ``owner`` were opened by another process.
+
+    They must not be closed here. That process may have replaced the -wal file, and SQLite would delete the new one.
+    """
+    file = _files.get(owner)
+    return file is not None and file.opened_by not in (None, os.getpid())
+
+
 def record_close(owner: Owner) -> None:
     """Record that ``owner`` has closed all its connections."""
     if file := _files.get(owner):
@@ -92,9 +98,8 @@ def using(owner: Owner) -> Iterator[None]:
 def _before_fork() -> None:
     _lock.acquire()  # until after the fork, so that no thread reconnects in between
     for owner, file in list(_files.items()):
-        if file.users:
-            file.can_reconnect = False
-        if file.can_reconnect and file.opened_by == os.getpid():
+        is_idle = file.opened_by == os.getpid() and not file.users
+        if is_idle and file.can_reconnect:
             owner.close()
 
 

@@ -104,8 +104,11 @@ def fork_during_requests() -> list[int]:
     return [account.calls, read_balance()]
 
 
-def close_inherited_connection_late() -> int:
-    """Return the balance after the parent's crash. Its first child only runs an exit handler, after that crash."""
+def close_inherited_connection_late(cause: str) -> int:
+    """Return the balance after the parent's crash. A child only runs an exit handler, after that crash.
+
+    ``cause`` is the event that makes the parent reconnect while that child is alive.
+    """
 
     def close_later(account: Account) -> None:
         theirs.recv()
@@ -116,11 +119,18 @@ def close_inherited_connection_late() -> int:
         def reserve(self, db: Any, cents: int) -> None:
             if cents == 1:
                 in_thread(FORK.Process(target=close_later, args=[self]).start)
+            elif cents == 2:
+                raise KeyboardInterrupt
 
     def serve_and_crash() -> None:
         account = Forking("bob", URL)
-        deposit(account, 1)
         in_child()
+        deposit(account, 1)
+        if cause == "fork":
+            in_child()
+        else:
+            with pytest.raises(KeyboardInterrupt):
+                deposit(account, 2)
         deposit(account, 10)
         os._exit(0)
 
@@ -159,6 +169,10 @@ def count_warnings(story: str) -> int:
     elif story == "inherited connection":
         account = Account("bob", URL)
         account._sessions.retry(lambda _: in_child(in_thread, account.identity))
+    elif story == "later fork":
+        account = Account("bob", URL)
+        account._sessions.retry(lambda _: in_child())
+        in_child(deposit, account)
     else:
         SqliteParticipant("bank.db").close()
         in_child(lambda: deposit(SqliteParticipant("bank.db"), payload))
@@ -178,10 +192,16 @@ def test_parent_can_keep_using_its_participant(pair: Pair) -> None:
     pair.same(fork_and_rename_directory, result=1)
 
 
-def test_commits_of_the_parent_survive_the_exit_of_an_earlier_child(pair: Pair) -> None:
-    pair.same(close_inherited_connection_late, result=11)
+def test_commits_of_the_parent_survive_the_exit_of_a_child_after_another_fork(pair: Pair) -> None:
+    pair.same(close_inherited_connection_late, "fork", result=11)
 
 
-@pytest.mark.parametrize(("story", "warnings"), [("inherited bank", 1), ("inherited connection", 1), ("safe", 0)])
+def test_commits_of_the_parent_survive_the_exit_of_a_child_after_an_error(pair: Pair) -> None:
+    assert pair.run(close_inherited_connection_late, "error", is_earlier=False) == 11
+
+
+@pytest.mark.parametrize(
+    ("story", "warnings"), [("inherited bank", 1), ("inherited connection", 1), ("later fork", 0), ("safe", 0)]
+)
 def test_child_warns_if_it_uses_a_file_that_was_open(pair: Pair, story: str, warnings: int) -> None:
     assert pair.run(count_warnings, story, is_earlier=False) == warnings
