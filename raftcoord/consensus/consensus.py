@@ -153,6 +153,7 @@ class Consensus:
             db, self._directory, name, lambda: self._group, self._on_snapshot_installed
         )
         self._unread_bytes = 0  # size of the entries queued since the last step, while the disk was busy
+        self._has_heard_leader_in_hang = False
         # The leader and term that were last reported to the listeners.
         self._reported_leader: tuple[int | None, int] = (None, 0)
         self.on_leader_change: list[Callable[[], None]] = []
@@ -355,6 +356,8 @@ class Consensus:
 
     def on_message(self, node: int, message: Message) -> None:
         """Queue a validated peer message for the next host iteration. It is dropped if the backlog is too large."""
+        if self._host.hang_s and message["type"] == "append_entries":
+            self._has_heard_leader_in_hang = True
         if self._host.busy and not self._may_enqueue(message):
             return
         group = self._group
@@ -448,6 +451,7 @@ class Consensus:
     def before_step(self, now: float) -> None:
         """Process the membership changes."""
         self._unread_bytes = 0
+        self._has_heard_leader_in_hang = False
         self._membership.process_pending(now)
 
     def on_applied(self) -> None:
@@ -588,7 +592,7 @@ class Consensus:
     def leader(self) -> NodeName | None:
         """The leader's name if it is this node or is connected, otherwise None.
 
-        A node whose disk hangs has no leader, so that it refuses submits and its clients use other nodes.
+        A stalled node has no leader, so that it refuses submits and its clients use other nodes.
         """
         leader = self._group.reachable_leader
         return None if leader is None or self._is_stalled else self._peers.name_of(leader)
@@ -600,8 +604,11 @@ class Consensus:
 
     @property
     def _is_stalled(self) -> bool:
-        """Whether the group cannot step, while other voters may have elected a new leader."""
-        return self._host.hang_s > 0 and self._has_other_voters
+        """Whether this node's disk hangs while another node leads.
+
+        If no other node leads, a refused submit has nowhere to go, and would lose the time for its votes.
+        """
+        return self._host.hang_s > 0 and self._has_heard_leader_in_hang
 
     @property
     def _has_other_voters(self) -> bool:
