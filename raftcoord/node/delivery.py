@@ -212,7 +212,6 @@ class _DeliveryQueue:
         if outcome.failures:
             self._retries_in_flight.add(outcome)
         outcome.session = session
-        session.mark_outcome_sent(self._timers.time())
         outcome.attempt += 1
         outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
         events = self._delivery.events

@@ -132,7 +132,7 @@ class ParticipantSession:
 
     __slots__ = (
         "_answer_due_at",
-        "_outcome_sent_at",
+        "_is_serial",
         "endpoint",
         "failed_outcomes",
         "failed_prepares",
@@ -143,7 +143,7 @@ class ParticipantSession:
         "responsive_at",
     )
 
-    def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str) -> None:
+    def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str, is_serial: bool) -> None:
         self.name = name
         self.instance = instance
         self.endpoint = endpoint
@@ -157,7 +157,7 @@ class ParticipantSession:
         self.responsive_at = 0.0
         """When the instance last answered a request, or had no open one (s)."""
         self._answer_due_at = math.inf
-        self._outcome_sent_at = 0.0
+        self._is_serial = is_serial
 
     def mark_responsive(self, now: float) -> None:
         """Record that the instance has answered a request, or has no open one."""
@@ -167,16 +167,12 @@ class ParticipantSession:
     def mark_prepare_sent(self, now: float, deadline: float) -> None:
         self._answer_due_at = min(self._answer_due_at, max(deadline, now + SILENCE_S))
 
-    def mark_outcome_sent(self, now: float) -> None:
-        self._outcome_sent_at = now
-
-    def is_silent(self, now: float, for_outcome: bool) -> bool:
+    def is_silent(self, now: float) -> bool:
         """Return whether to avoid the instance, because it has answered nothing during a prepare's whole timeout.
 
-        A request that is merely slow proves nothing, because the instance may have idle threads. For the same reason,
-        it can get one more outcome, whose answer ends the silence. Unlike a prepare, an outcome is only delayed.
+        That proves nothing about an instance with several threads, because the others may be idle.
         """
-        return (self._outcome_sent_at if for_outcome else now) > self._answer_due_at
+        return self._is_serial and now > self._answer_due_at
 
 
 OnConnected = Callable[[ParticipantSession | None], None]
@@ -201,16 +197,19 @@ class Sessions:
         self.on_connected: list[Callable[[str], None]] = []
         """Called with the participant's name whenever an instance has connected."""
 
-    def add(self, name: str, instance: str, endpoint: Endpoint, identity: str = "") -> ParticipantSession:
+    def add(
+        self, name: str, instance: str, endpoint: Endpoint, identity: str = "", *, is_serial: bool = False
+    ) -> ParticipantSession:
         """Register an instance after its hello, and close any stale session of the same instance.
 
-        The caller must have checked that ``identity`` is bound to the name (admission.py).
+        The caller must have checked that ``identity`` is bound to the name (admission.py). ``is_serial`` is true if
+        the instance has said that it runs all requests in one thread.
         """
         if sum(map(len, self._by_name.values())) >= limits.SESSIONS_MAX:
             raise Overloaded(
                 f"{limits.SESSIONS_MAX} participants are connected to this node, which is the limit; stop some"
             )
-        session = ParticipantSession(name, instance, endpoint, identity)
+        session = ParticipantSession(name, instance, endpoint, identity, is_serial)
         sessions = self._by_name.setdefault(name, [])
         for old in [old for old in sessions if old.instance == instance]:
             sessions.remove(old)
@@ -324,8 +323,7 @@ class Sessions:
         def rank(session: ParticipantSession) -> tuple[bool, bool, bool, int, float]:
             avoided_until = streaks[session].avoided_until
             is_failing = now < avoided_until and worked_at >= streaks[session].began_at
-            is_silent = session.is_silent(now, for_outcome)
-            return session.has_outage, is_failing, is_silent, session.endpoint.waiting, avoided_until
+            return session.has_outage, is_failing, session.is_silent(now), session.endpoint.waiting, avoided_until
 
         return min(live, key=rank, default=None)
 

@@ -50,7 +50,7 @@ class Bank:
         self.sessions = Sessions(self.timers)
         self.instances: list[Any] = [Instance(takes_s) for _ in range(instances)]
         for number, instance in enumerate(self.instances):
-            self.sessions.add("bank", str(number), instance)
+            self.sessions.add("bank", str(number), instance, is_serial=True)
 
     def send(self, payload: Any = YES, timeout_ms: int = 4_000) -> asyncio.Future[Vote]:
         vote = asyncio.get_running_loop().create_future()

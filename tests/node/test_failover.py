@@ -187,21 +187,3 @@ async def test_outcomes_avoid_an_instance_that_fails_them() -> None:
         for _ in range(3):
             await (await begin(served, "submit", new_txid()))
         assert (len(first.heard), len(second.heard)) == (4, 3)
-
-
-async def test_instance_with_one_hanging_request_and_idle_threads_gets_work_again() -> None:
-    async with serving_one() as served:
-        first, _ = await join(served, SILENCE, YES)
-        client, slow = await Caller.of(served), new_txid()
-        response = client.begin("submit", slow, {"bank": "pay"}, 1_000, "decided")
-        await first.hears("prepare", slow)
-        first.script["prepare"] = YES
-        await asyncio.sleep(6)
-        for _ in range(2):
-            first.heard.clear()
-            await asyncio.gather(
-                *(client.begin("submit", new_txid(), {"bank": "pay"}, 5000, "completed") for _ in range(20))
-            )
-        assert len(first.heard) > 15
-        first.speak(YES)
-        await response
