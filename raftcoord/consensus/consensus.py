@@ -70,6 +70,9 @@ class RaftStatus(NamedTuple):
 
 log: Final = logging.getLogger("raftcoord.consensus")
 
+_LEADER_SILENCE_TIMEOUTS: Final = 4
+"""After this many response timeouts without a message, a stalled node assumes that the leader is gone."""
+
 _POLL_INTERVAL_S: Final = 0.002
 
 
@@ -153,7 +156,7 @@ class Consensus:
             db, self._directory, name, lambda: self._group, self._on_snapshot_installed
         )
         self._unread_bytes = 0  # size of the entries queued since the last step, while the disk was busy
-        self._has_heard_leader_in_hang = False
+        self._other_leads_until = 0.0  # updated only while the disk is busy
         # The leader and term that were last reported to the listeners.
         self._reported_leader: tuple[int | None, int] = (None, 0)
         self.on_leader_change: list[Callable[[], None]] = []
@@ -356,8 +359,9 @@ class Consensus:
 
     def on_message(self, node: int, message: Message) -> None:
         """Queue a validated peer message for the next host iteration. It is dropped if the backlog is too large."""
-        if self._host.hang_s and message["type"] == "append_entries":
-            self._has_heard_leader_in_hang = True
+        if self._host.busy and message["type"] == "append_entries":
+            trusted_s = _LEADER_SILENCE_TIMEOUTS * self._group.raft.response_timeout_s(node)
+            self._other_leads_until = self._loop.time() + trusted_s
         if self._host.busy and not self._may_enqueue(message):
             return
         group = self._group
@@ -451,7 +455,6 @@ class Consensus:
     def before_step(self, now: float) -> None:
         """Process the membership changes."""
         self._unread_bytes = 0
-        self._has_heard_leader_in_hang = False
         self._membership.process_pending(now)
 
     def on_applied(self) -> None:
@@ -592,10 +595,13 @@ class Consensus:
     def leader(self) -> NodeName | None:
         """The leader's name if it is this node or is connected, otherwise None.
 
-        A stalled node has no leader, so that it refuses submits and its clients use other nodes.
+        A stalled node has no leader while another node leads, so that it refuses submits and its clients go there.
+        If no other node leads, a refused submit would only lose the time for its votes.
         """
+        if self._is_stalled and self._loop.time() < self._other_leads_until:
+            return None
         leader = self._group.reachable_leader
-        return None if leader is None or self._is_stalled else self._peers.name_of(leader)
+        return None if leader is None else self._peers.name_of(leader)
 
     @property
     def disk_hang_s(self) -> float:
@@ -604,11 +610,8 @@ class Consensus:
 
     @property
     def _is_stalled(self) -> bool:
-        """Whether this node's disk hangs while another node leads.
-
-        If no other node leads, a refused submit has nowhere to go, and would lose the time for its votes.
-        """
-        return self._host.hang_s > 0 and self._has_heard_leader_in_hang
+        """Whether the group cannot step, while other voters may have elected a new leader."""
+        return self._host.hang_s > 0 and self._has_other_voters
 
     @property
     def _has_other_voters(self) -> bool:
@@ -631,7 +634,7 @@ class Consensus:
         group, log = self._group, self._group.log
         return RaftStatus(
             self._role,
-            self.leader,
+            None if self._is_stalled else self.leader,
             group.raft.term,
             group.raft.commit_index,
             group.applied_index,

@@ -233,8 +233,8 @@ def test_leader_reports_its_hanging_disk(
         runner.held = True
         cluster.decide(name)
         await async_until(lambda: node.disk_hang_s, "the hang to be noticed")
-        await async_until(lambda: node.position().role == role, "the others to elect a leader")
-        assert node.leader == (name if nodes == 1 else None)
+        assert node.position().role == role
+        await async_until(lambda: node.leader == (name if nodes == 1 else None), "the others to elect a leader")
         runner.held = False
         runner.release()
         await async_until(lambda: node.leader and not node.disk_hang_s, "the node to resume")
@@ -243,36 +243,33 @@ def test_leader_reports_its_hanging_disk(
     run(tmp_path, test, nodes, start=False)
 
 
-def test_nodes_keep_their_leader_while_all_disks_hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No other node could take a submit, so a refusal would only waste its time."""
+@pytest.mark.parametrize("later_hang", [False, True], ids=["all at once", "the successor later"])
+def test_hanging_node_accepts_submits_while_no_other_node_leads(
+    tmp_path: Path, later_hang: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No other node could take a submit, so a refusal would only waste its time. The status still shows no leader."""
     monkeypatch.setattr("raftcoord.consensus.host.HANG_S", 0.2)
 
     async def test(cluster: Cluster) -> None:
         runners = {name: HeldRunner() for name in cluster.names}
         for name, runner in runners.items():
             await cluster.start(name, runner=runner)
-        earlier = await cluster.leader()
-        runners[earlier].held = True
-        cluster.decide(earlier)
-        await async_until(lambda: not any(node.leader == earlier for node in cluster.nodes.values()), "a new leader")
-        leader = await cluster.leader_but(earlier)
-        runners[earlier].held = False
-        runners[earlier].release()
-
-        # The leader now needs the node that has hung before, so both have something to write.
-        [third] = set(cluster.names) - {earlier, leader}
-        await cluster.leader()
-        await cluster.stop(third)
-        await cluster.decided(leader)
-        for runner in runners.values():
-            runner.held = True
-        cluster.decide(leader)
-        await async_until(lambda: all(node.disk_hang_s > 0.5 for node in cluster.nodes.values()), "all disks to hang")
-        leaders = {node.leader for node in cluster.nodes.values()}
-        for runner in runners.values():
-            runner.held = False
-            runner.release()
-        assert leaders == {leader}
+        first = await cluster.leader()
+        node = cluster.nodes[first]
+        try:
+            if later_hang:
+                runners[first].held = True
+                cluster.decide(first)
+                await async_until(lambda: node.leader is None, "the others to elect a leader")
+            for runner in runners.values():
+                runner.held = True
+            cluster.decide(await cluster.leader_but(first) if later_hang else first)
+            await async_until(lambda: node.disk_hang_s and node.leader == first, "the node to accept submits")
+            assert (node.position().role, node.position().leader) == ("follower", None)
+        finally:
+            for runner in runners.values():
+                runner.held = False
+                runner.release()
 
     run(tmp_path, test, start=False)
 
