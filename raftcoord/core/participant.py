@@ -52,9 +52,6 @@ STOPPING: Final = "stopping"
 A node's hello has the same key if the node then sends its requests to other instances.
 """
 
-SERIAL: Final = "serial"
-"""True in the hello of an instance that runs all requests in one thread, so that one hanging request stops it."""
-
 FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
 FAILING_OUTCOME_ADVICE: Final = f"A retry would repeat a manual change of its data; see {FAILING_OUTCOME_SECTION}"
 """The advice for a failing commit or abort, whose next retry could repeat a manual repair."""

@@ -244,7 +244,7 @@ class _DeliveryQueue:
     def _on_response(
         self, session: ParticipantSession, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None
     ) -> None:
-        session.mark_responsive(self._timers.time())
+        session.responsive_at = self._timers.time()
         if failure is None:
             session.failed_outcomes.end()
         elif outcome.failures:

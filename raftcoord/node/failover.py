@@ -54,7 +54,6 @@ class PrepareRequest:
     def send(self, session: ParticipantSession, timeout_ms: int) -> None:
         """Send the request to ``session``. Raises LocalProtocolError if it cannot be sent."""
         self._until = self._time() + timeout_ms / 1000
-        session.mark_prepare_sent(self._time(), self._until)
         session.endpoint.prepare(self._txid, self._payload, timeout_ms, partial(self._on_vote, session), self._is_call)
 
     def _on_vote(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
@@ -73,7 +72,7 @@ class PrepareRequest:
 
     def _record_answer(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
         """Update the facts by which instances are chosen. The participant's own refusal counts as a success."""
-        session.mark_responsive(self._time())
+        session.responsive_at = self._time()
         if isinstance(vote, Vote) and (vote.kind is not VoteKind.NO or vote.cause is AbortCause.VOTED_NO):
             session.failed_prepares.end()
         elif vote.cause is AbortCause.PARTICIPANT_FAILED and not session.has_outage:  # it reports an outage's end

@@ -18,7 +18,7 @@ from raftcoord.api.leader import LEADER_HINT_KEY
 from raftcoord.api.locks import HANDLES_ISOLATION_KEY, WAITS_ON_REPEAT_KEY
 from raftcoord.api.operations import ALIVE, DECIDE, HAND_OVER, TICKET_KEY, Operation
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY, SERVED_DATABASES_KEY
-from raftcoord.core.participant import SERIAL, STOPPING
+from raftcoord.core.participant import STOPPING
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
 from raftcoord.errors import (
     AbortCause,
@@ -349,8 +349,9 @@ class ClientPort:
             return
         self._sessions.check_not_resource(name)
         identity = self._admission.check(name, details.get("identity"))
-        endpoint = RpcEndpoint(conn, self._prepares_max, _parse_version(details))
-        session = self._sessions.add(name, instance, endpoint, identity, is_serial=details.get(SERIAL) is True)
+        session = self._sessions.add(
+            name, instance, RpcEndpoint(conn, self._prepares_max, _parse_version(details)), identity
+        )
         conn.context = RpcCaller(conn, self._handlers.methods_for_role(Role.PARTICIPANT), principal, session)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:

@@ -1,8 +1,8 @@
 """The participants that are connected to a node.
 
 Several instances can serve one participant name if they share its state. ``Sessions.pick`` returns the one with the
-fewest open requests, and avoids those that report an outage, fail or have stopped answering. A participant cannot have
-the name of a resource in cluster.yaml, because the resolver finishes the branches of resources.
+fewest open requests, and avoids those that report an outage or fail. A participant cannot have the name of a resource
+in cluster.yaml, because the resolver finishes the branches of resources.
 """
 
 from __future__ import annotations
@@ -21,9 +21,6 @@ from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import Payload, TxId, Verdict, Vote
 
 log: Final = logging.getLogger("raftcoord.node")
-
-SILENCE_S: Final = 5.0
-"""The least time that an instance has to answer before it is avoided, even if a prepare's timeout is shorter (s)."""
 
 _AVOIDANCE_S: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
 """How long an instance is avoided after each failure in a row (s). The last value repeats.
@@ -131,8 +128,6 @@ class ParticipantSession:
     """A connected instance of the participant ``name``."""
 
     __slots__ = (
-        "_answer_due_at",
-        "_is_serial",
         "endpoint",
         "failed_outcomes",
         "failed_prepares",
@@ -143,7 +138,7 @@ class ParticipantSession:
         "responsive_at",
     )
 
-    def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str, is_serial: bool) -> None:
+    def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str) -> None:
         self.name = name
         self.instance = instance
         self.endpoint = endpoint
@@ -156,23 +151,6 @@ class ParticipantSession:
         self.failed_outcomes: Final = FailureStreak()
         self.responsive_at = 0.0
         """When the instance last answered a request, or had no open one (s)."""
-        self._answer_due_at = math.inf
-        self._is_serial = is_serial
-
-    def mark_responsive(self, now: float) -> None:
-        """Record that the instance has answered a request, or has no open one."""
-        self.responsive_at = now
-        self._answer_due_at = math.inf
-
-    def mark_prepare_sent(self, now: float, deadline: float) -> None:
-        self._answer_due_at = min(self._answer_due_at, max(deadline, now + SILENCE_S))
-
-    def is_silent(self, now: float) -> bool:
-        """Return whether to avoid the instance, because it has answered nothing during a prepare's whole timeout.
-
-        That proves nothing about an instance with several threads, because the others may be idle.
-        """
-        return self._is_serial and now > self._answer_due_at
 
 
 OnConnected = Callable[[ParticipantSession | None], None]
@@ -197,19 +175,16 @@ class Sessions:
         self.on_connected: list[Callable[[str], None]] = []
         """Called with the participant's name whenever an instance has connected."""
 
-    def add(
-        self, name: str, instance: str, endpoint: Endpoint, identity: str = "", *, is_serial: bool = False
-    ) -> ParticipantSession:
+    def add(self, name: str, instance: str, endpoint: Endpoint, identity: str = "") -> ParticipantSession:
         """Register an instance after its hello, and close any stale session of the same instance.
 
-        The caller must have checked that ``identity`` is bound to the name (admission.py). ``is_serial`` is true if
-        the instance has said that it runs all requests in one thread.
+        The caller must have checked that ``identity`` is bound to the name (admission.py).
         """
         if sum(map(len, self._by_name.values())) >= limits.SESSIONS_MAX:
             raise Overloaded(
                 f"{limits.SESSIONS_MAX} participants are connected to this node, which is the limit; stop some"
             )
-        session = ParticipantSession(name, instance, endpoint, identity, is_serial)
+        session = ParticipantSession(name, instance, endpoint, identity)
         sessions = self._by_name.setdefault(name, [])
         for old in [old for old in sessions if old.instance == instance]:
             sessions.remove(old)
@@ -302,8 +277,11 @@ class Sessions:
     ) -> ParticipantSession | None:
         """Return the least loaded live session of ``name`` other than ``but``, or None.
 
-        Sessions that have an outage, have stopped answering, or keep failing are returned only if there is no better
-        one. ``for_outcome`` selects whether failed outcomes or failed prepares count.
+        Sessions that have an outage or keep failing are returned only if there is no better one. ``for_outcome``
+        selects whether failed outcomes or failed prepares count.
+
+        An overdue request counts like any other. It may end at any moment, and avoiding its instance would overload
+        the others during a burst.
         """
         sessions = self._by_name.get(name)
         if sessions is None:
@@ -315,15 +293,15 @@ class Sessions:
         now = self._timers.time()
         for session in live:
             if not session.endpoint.waiting:
-                session.mark_responsive(now)
+                session.responsive_at = now
         streaks = {each: each.failed_outcomes if for_outcome else each.failed_prepares for each in live}
         # Failures count against an instance only if another has worked since. Otherwise the requests may be to blame.
         worked_at = max((each.responsive_at for each in live if not streaks[each].has_several), default=-math.inf)
 
-        def rank(session: ParticipantSession) -> tuple[bool, bool, bool, int, float]:
+        def rank(session: ParticipantSession) -> tuple[bool, bool, int, float]:
             avoided_until = streaks[session].avoided_until
             is_failing = now < avoided_until and worked_at >= streaks[session].began_at
-            return session.has_outage, is_failing, session.is_silent(now), session.endpoint.waiting, avoided_until
+            return session.has_outage, is_failing, session.endpoint.waiting, avoided_until
 
         return min(live, key=rank, default=None)
 

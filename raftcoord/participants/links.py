@@ -143,7 +143,7 @@ class WorkerLink:
         self,
         endpoint: NodeAddress,
         name: str,
-        details: Callable[[], Mapping[str, Any]],
+        details: Callable[[], Mapping[str, str]],
         env: Env,
         worker: Worker,
         tls: TlsSessionFactory | None,

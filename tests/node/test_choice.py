@@ -50,7 +50,7 @@ class Bank:
         self.sessions = Sessions(self.timers)
         self.instances: list[Any] = [Instance(takes_s) for _ in range(instances)]
         for number, instance in enumerate(self.instances):
-            self.sessions.add("bank", str(number), instance, is_serial=True)
+            self.sessions.add("bank", str(number), instance)
 
     def send(self, payload: Any = YES, timeout_ms: int = 4_000) -> asyncio.Future[Vote]:
         vote = asyncio.get_running_loop().create_future()
@@ -116,23 +116,22 @@ async def test_healthy_instances_keep_their_rate_if_some_payloads_fail(callers: 
     assert sum(received) > 0.93 * 4 * 10 / 0.02
 
 
-async def test_instance_that_has_stopped_answering_is_avoided() -> None:
+async def test_hanging_instance_gets_no_further_request_while_the_other_keeps_up() -> None:
     bank = Bank(2)
-    bank.instances[0].takes_s = 10
-    hanging = bank.send()
-    await asyncio.sleep(5.1)
-    assert (await bank.load(8, 1))[0] == 0
-    bank.instances[0].takes_s = 0.02
-    await hanging
-    assert (await bank.load(8, 1))[0] > 45
+    bank.instances[0].takes_s = 100
+    for _ in range(500):
+        bank.send()
+        await asyncio.sleep(0.03)
+    assert bank.instances[0].received == 1
 
 
-async def test_request_within_its_timeout_is_not_a_hang() -> None:
+@pytest.mark.parametrize("timeout_ms", [4_000, 60_000])
+async def test_burst_is_shared_with_an_instance_whose_slow_request_may_end_soon(timeout_ms: int) -> None:
     bank = Bank(2)
-    bank.instances[0].takes_s = 12
-    bank.send(timeout_ms=60_000)
+    bank.instances[0].takes_s = 6
+    bank.send(timeout_ms=timeout_ms)
     bank.instances[0].takes_s = 0.02
-    await asyncio.sleep(6)
+    await asyncio.sleep(5.5)
     assert await bank.load(15, 0.001) == [7, 8]
 
 
@@ -160,8 +159,7 @@ async def test_old_failures_do_not_send_a_request_to_a_busy_instance(attempts: i
 
 
 @pytest.mark.parametrize("callers", [4, 6, 16])
-async def test_slow_instances_keep_their_rate(callers: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.node.sessions.SILENCE_S", 0.05)
+async def test_slow_instances_keep_their_rate(callers: int) -> None:
     bank = Bank(4)
     for instance, takes_s in zip(bank.instances, (0.06, 0.07, 0.085, 0.11), strict=True):
         instance.takes_s = takes_s

@@ -15,7 +15,7 @@ import pytest
 from raftcoord import Client, Declined, StorageError, TxId, testing
 from raftcoord.participants import worker
 from raftcoord.participants.database import DatabaseParticipant
-from raftcoord.participants.interface import Commit, Prepare
+from raftcoord.participants.interface import Commit
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.votes import VoteNo
 from tests.support.until import until
@@ -171,40 +171,6 @@ def test_outage_of_one_instance_fails_no_order(method: str, client: Client, star
     assert second.reserved == ["during"] * 3
     first.is_down = False
     until(lambda: order(client, method, "after") and first.reserved)
-
-
-class ThreadedStock(Stock):
-    concurrency = 4
-
-
-@pytest.mark.parametrize("stock_class", [Stock, ThreadedStock])
-def test_instance_that_missed_a_vote_gets_part_of_a_burst_only_if_it_has_other_threads(
-    stock_class: type[Stock],
-    client: Client,
-    start: Start,
-    workers: list[worker.Worker],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def count_prepares() -> list[int]:
-        held = [[*each._running.values(), *each._queue] for each in workers]
-        return [sum(isinstance(incoming.request, Prepare) for incoming in requests) for requests in held]
-
-    monkeypatch.setattr("raftcoord.node.sessions.SILENCE_S", 0.0)
-    stocks = [stock_class(tmp_path), stock_class(tmp_path)]
-    for stock in stocks:
-        start(stock)
-        stock.may_run.clear()
-    with ThreadPoolExecutor(6) as pool:
-        try:
-            assert not client.submit({"stock": "overruns"}, timeout=1)
-            burst = [pool.submit(client.submit, {"stock": "valid"}, timeout=30) for _ in range(6)]
-            until(lambda: sum(count_prepares()) == 7)
-            assert (count_prepares()[0] > 1) is (stock_class is ThreadedStock)
-        finally:
-            for stock in stocks:
-                stock.may_run.set()
-    assert all(each.result() for each in burst)
 
 
 def test_instance_logs_a_function_that_hangs(
