@@ -277,8 +277,8 @@ class Sessions:
     ) -> ParticipantSession | None:
         """Return the least loaded live session of ``name`` other than ``but``, or None.
 
-        Sessions that have an outage or keep failing are returned only if there is no better one. ``for_outcome``
-        selects whether failed outcomes or failed prepares count.
+        Sessions that have an outage or keep failing come last. ``for_outcome`` selects whether failed outcomes or
+        failed prepares count.
 
         An overdue request counts like any other. It may end at any moment, and avoiding its instance would overload
         the others during a burst.
