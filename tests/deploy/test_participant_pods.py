@@ -33,7 +33,8 @@ def test_participant_pods_commit_after_a_rollout(site: Site) -> None:
     server = DatabaseServer("postgresql")
     site.stack.callback(server.stop)
     server.start()
-    commands = re.sub(r"postgresql://(\w+)\S+", lambda found: server.create_database(found[1]), block("sh kubernetes"))
+    url = re.compile(r"postgresql://(\w+)[^\s']+")
+    commands = url.sub(lambda found: server.create_database(found[1]), block("sh kubernetes"))
     for command in commands.splitlines():
         cluster.script(DEPLOY, command)
     cluster.script(DEPLOY, "kubectl rollout restart deploy/alice; kubectl rollout status deploy/alice")
