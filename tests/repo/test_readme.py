@@ -87,5 +87,5 @@ def check_walk(tmp_path: Path, nodes: int) -> None:
     assert sorted(states) == ["COMMITTED"] * (nodes - 2) + ["unknown"] * 2, printed
     assert '"state":"COMMITTED"' in printed
     assert "no resolver" not in printed
-    assert mask_numbers(verdict) in mask_numbers(printed)
+    assert mask_numbers(verdict.replace(";\n", "; ")) in mask_numbers(printed)  # the README wraps the line
     assert mask_numbers(*list_blocks("yaml")) in mask_numbers((tmp_path / "cluster.yaml").read_text())
