@@ -67,9 +67,18 @@ def find_leader(statuses: Mapping[str, Any]) -> Leader | None:
     return max(leaders, key=lambda leader: leader.term, default=None)
 
 
+def get_current_leader(status: Mapping[str, Any]) -> str | None:
+    """Return the leader that a node reports, or None if that may be out of date because the node's disk hangs.
+
+    Only a cluster's sole voter keeps the role of leader during a hang, and no other node can have replaced it.
+    """
+    is_outdated = status.get("disk_hang_s") and status.get("role") != LEADER
+    return None if is_outdated else status.get("leader")
+
+
 def find_unreachable_leader(statuses: Mapping[str, Any]) -> str | None:
     """Return the name of a node that has not responded, although a responding node follows it."""
-    followed = (status.get("leader") for status in statuses.values() if isinstance(status, dict))
+    followed = (get_current_leader(status) for status in statuses.values() if isinstance(status, dict))
     return next((name for name in followed if name and not isinstance(statuses.get(name), dict)), None)
 
 

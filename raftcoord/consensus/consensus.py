@@ -634,7 +634,7 @@ class Consensus:
         group, log = self._group, self._group.log
         return RaftStatus(
             self._role,
-            None if self._is_stalled else self.leader,
+            self.leader,  # a client begins no transaction without it, so it must agree with the rule for submits
             group.raft.term,
             group.raft.commit_index,
             group.applied_index,

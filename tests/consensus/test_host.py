@@ -247,7 +247,7 @@ def test_leader_reports_its_hanging_disk(
 def test_hanging_node_accepts_submits_while_no_other_node_leads(
     tmp_path: Path, later_hang: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No other node could take a submit, so a refusal would only waste its time. The status still shows no leader."""
+    """No other node could take a submit, so a refusal would only waste its time. Clients read the status first."""
     monkeypatch.setattr("raftcoord.consensus.host.HANG_S", 0.2)
 
     async def test(cluster: Cluster) -> None:
@@ -265,7 +265,7 @@ def test_hanging_node_accepts_submits_while_no_other_node_leads(
                 runner.held = True
             cluster.decide(await cluster.leader_but(first) if later_hang else first)
             await async_until(lambda: node.disk_hang_s and node.leader == first, "the node to accept submits")
-            assert (node.position().role, node.position().leader) == ("follower", None)
+            assert (node.position().role, node.position().leader) == ("follower", first)
         finally:
             for runner in runners.values():
                 runner.held = False

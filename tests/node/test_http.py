@@ -444,6 +444,18 @@ async def test_metrics_match_transactions_that_ran() -> None:
     assert measured["raftcoord_is_leader",] == 1
 
 
+@pytest.mark.parametrize("leads", [False, True])
+async def test_metrics_show_no_leader_while_a_followers_disk_hangs(leads: bool) -> None:
+    """RaftcoordNoLeader must fire if all disks hang, although each node still names its last leader."""
+    async with served_over_http() as world:
+        node = world.served.consensus
+        if not leads:
+            world.log.leader = next(other for other in world.log.nodes if other is not node)
+        assert "raftcoord_has_leader 1.0" in (await world.http.get("/metrics")).text
+        node.disk_hang_s = 6.0
+        assert f"raftcoord_has_leader {float(leads)}" in (await world.http.get("/metrics")).text
+
+
 def samples(text: str, name: str) -> dict[str, float]:
     """Return the samples of that name, by the value of their only label."""
     found = re.findall(rf'^{name}{{\w+="(\w+)"}} (.*)$', text, re.MULTILINE)

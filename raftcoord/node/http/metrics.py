@@ -29,6 +29,7 @@ from prometheus_client.registry import Collector
 
 from raftcoord import limits
 from raftcoord.api.answers import NodeStatus
+from raftcoord.api.leader import get_current_leader
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.overdue_metrics import collect_overdue_work, collect_problems
@@ -269,7 +270,7 @@ class Metrics(Collector):
 
     def _collect_cluster(self) -> Iterator[Metric]:
         status = self._facts.status
-        leader = status["leader"]
+        leader = get_current_leader(status)
         info = GaugeMetricFamily("raftcoord_node_info", "Always 1", labels=["node", "cluster", "version"])
         info.add_metric([status["node"], status["cluster_name"], status["version"]], 1)
         yield info

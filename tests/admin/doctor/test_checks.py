@@ -253,6 +253,12 @@ def test_unreachable_leader_is_not_called_missing() -> None:
     assert "no transaction can be decided" not in str(rows)
 
 
+def test_hanging_followers_are_no_evidence_of_a_leader() -> None:
+    follower = told() | {"leader": "n1", "disk_hang_s": 65.0}
+    rows = nodes.check_statuses({"n1": Unavailable("no answer"), "n2": follower, "n3": follower})
+    assert having(rows, "there is no leader", "hang: n2, n3").verdict is Severity.ERROR
+
+
 def test_waiting_node_lists_peers_to_start() -> None:
     waiting = told("waiting", peers={"n1": link(up=False, awaited=True), "n2": link()})
     row = having(nodes.check_statuses({"n1": Unavailable("x"), "n2": told(), "n3": waiting}), "node n3", "takes part")

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from raftcoord.consensus import host
+from raftcoord.consensus import consensus
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.identity import Identities
 from raftcoord.consensus.membership import MembershipChanges
@@ -194,8 +194,8 @@ def skip_check_of_copy() -> None:
 
 
 def ignore_hanging_disk() -> None:
-    """Never count a write as hanging."""
-    host.HANG_S = float("inf")
+    """Report a hang, but accept submits although another node leads."""
+    consensus._LEADER_SILENCE_TIMEOUTS = 0
 
 
 def ignore_sync_mark() -> None:

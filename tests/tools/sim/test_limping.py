@@ -39,8 +39,14 @@ def make_vault(directory: Path, env: Env) -> SharedParticipant:
     return SharedParticipant(directory / "vault.db", env, {f"account-{number}": 0 for number in range(100)})
 
 
+@pytest.fixture(params=[False, True], ids=["submit", "preflight first"])
+def has_preflight(request: pytest.FixtureRequest) -> bool:
+    """Whether each client first checks that a node is ready, as it does before a transaction in several databases."""
+    return bool(request.param)
+
+
 @pytest.fixture
-def run(monkeypatch: pytest.MonkeyPatch) -> Run:
+def run(monkeypatch: pytest.MonkeyPatch, has_preflight: bool) -> Run:
     """Return a function that injects faults, while a new client submits a payment without retries every 0.2 s."""
     answers: list[Answer] = []
 
@@ -58,10 +64,14 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
             txid, began = self._new_txid(name, rng), self._world.loop.now
             payloads = {"vault": [{"op": "add", "key": f"account-{number}", "amount": 1}]}
             self._invariants.submitted[txid] = tuple(payloads)
+
+            async def submit() -> object:
+                if has_preflight:
+                    await client.admit(txid, 5.0)
+                return await client.submit(payloads, txid=txid, wait="completed")
+
             async with client:
-                outcome = await self._send_and_record(
-                    name, "submit", txid, None, 5.0, lambda: client.submit(payloads, txid=txid, wait="completed")
-                )
+                outcome = await self._send_and_record(name, "submit", txid, None, 5.0, submit)
             answers.append(Answer(began, self._world.loop.now - began, bool(outcome)))
 
     def run(seed: int, *plan: Fault, nodes: int = 3) -> list[Answer]:
