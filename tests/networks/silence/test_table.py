@@ -239,11 +239,17 @@ def test_work_resumes_and_dead_sessions_end(site: Site, fault: Callable[[Site], 
     checks = {row.name: partial(site.check_books, row) for row in site.rows}
     checks |= {f"sessions-{host}": partial(site.check_sessions, host) for host in SQL_HOSTS}
     limits_s = {row.name: NAT_RESUME_S if site.has_nat else row.limit_s + RESUME_S for row in site.rows}
+
+    def check_again(name: str) -> str:
+        """Find an effect that was repeated, or a session that leaked, after the first check had passed."""
+        if name.startswith("sessions-"):  # the orders may have opened spare connections, which close after a while
+            return watch({name: checks[name]})[name].problem
+        return checks[name]()
+
     cells, problems = table.setdefault(fault.__name__, {}), []
     for name, (seconds, found) in watch(checks).items():
         limit_s = limits_s.get(name, DEAD_SESSION_S)
-        # The second check finds an effect that was repeated after the books were first correct.
-        problem = found or checks[name]() or (f"slower than {limit_s} s" if seconds > limit_s else "")
+        problem = found or check_again(name) or (f"slower than {limit_s} s" if seconds > limit_s else "")
         cells[name] = f"{'FAIL ' if problem else ''}{'>' if found else ''}{seconds:.0f}"
         problems += [f"{name}: {problem}"] if problem else []
     for host in SQL_HOSTS:
