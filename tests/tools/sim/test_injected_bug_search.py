@@ -21,9 +21,9 @@ SEEDS_MAX = 300
 
 FIRST_SEEDS = {
     "H4 commit up to the last index": 22,
-    "H5 an unreadable copy is ignored": 40,
-    "H7 compaction empties and adds again": 39,
-    "H7 no checksum": 13,
+    "H5 an unreadable copy is ignored": 204,
+    "H7 compaction empties and adds again": 100,
+    "H7 no checksum": 32,
     "H8 pickle on the wire": 82,
     "H8 whatever comes over the wire": 372,
     "H9 whatever a leader sends": 14,
@@ -37,8 +37,8 @@ FIRST_SEEDS = {
     "together: all are told their proposal": 16,
     "together: not known is taken for a commit": 6,
     "together: results in reverse": 16,
-    "together: not known is told as unavailable": 75,
-    "commit on a timed-out vote": 24,
+    "together: not known is told as unavailable": 172,
+    "commit on a timed-out vote": 51,
     "the proposal is delivered, not what stands": 7,
     "not known is taken for an abort": 6,
     "not known is told as unavailable": 10,
