@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftcoord import ABORT, Admin, AsyncAdmin, AsyncClient, Client, LocalProtocolError, TxId, testing
+from raftcoord import ABORT, Admin, AsyncAdmin, AsyncClient, Client, LocalProtocolError, TxId, Unavailable, testing
 
 METHODS = [name for name in vars(AsyncAdmin) if not name.startswith("_")]
 
@@ -40,3 +40,11 @@ def test_admin_returns_same_results_as_client_and_closes_with_it() -> None:
     assert not hasattr(client.admin, "submit")
     with pytest.raises(LocalProtocolError, match="this client is closed"):
         client.admin.nodes()
+
+
+def test_missing_leader_is_not_blamed_on_stopped_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While their disks hang, all nodes run, and none has the role of leader."""
+    monkeypatch.setattr("raftcoord.consensus.consensus.Consensus._is_stalled", True)
+    advice = "nothing was changed; `raftcoord status` shows"
+    with testing.cluster() as cluster, cluster.client() as client, pytest.raises(Unavailable, match=advice):
+        client.admin.raise_version()
