@@ -243,7 +243,8 @@ def test_work_resumes_and_dead_sessions_end(site: Site, fault: Callable[[Site], 
     def check_again(name: str) -> str:
         """Find an effect that was repeated, or a session that leaked, after the first check had passed."""
         if name.startswith("sessions-"):  # the orders may have opened spare connections, which close after a while
-            return watch({name: checks[name]})[name].problem
+            seconds, found = watch({name: checks[name]})[name]
+            return found or (f"slower than {DEAD_SESSION_S} s" if seconds > DEAD_SESSION_S else "")
         return checks[name]()
 
     cells, problems = table.setdefault(fault.__name__, {}), []
