@@ -31,28 +31,22 @@ DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py"
 """Helpers that implement a private interface, and therefore come from this release."""
 
 REPLACED: Final = (
-    "tests/cli/test_cluster.py",
-    "tests/databases/test_gid.py",
-    "tests/databases/test_mariadb.py",
-    "tests/databases/xa.py",
-    "tests/steps/test_functions.py",
+    "tests/participants/test_error_causes.py",
+    "tests/participants/test_second_phase.py",
+    "tests/participants/test_slow_calls.py",
+    "tests/participants/test_standby.py",
+    "tests/participants/test_worker.py",
+    "tests/steps/test_silent_connections.py",
 )
 """Files that used a private name which no longer exists. They come from this release too."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
-    "It expects requests to share a transaction in PostgreSQL, which now needs share_transactions.": (
-        "tests/participants/test_groups.py::test_group_with_several_requests_for_one_branch_is_exact[postgresql]",
-        "tests/participants/test_groups.py::test_deadlock_between_groups_pauses_them[postgresql-",
-        "tests/participants/test_groups.py::test_round_trips_on_the_wire[postgresql-20-",
-    ),
-    "It passes a private function a fake survivor without the applied entry.": (
-        "tests/cli/test_tables.py::test_every_table_fits_a_standard_terminal[survivors]",
-    ),
-    "It expects the advice for a stopped node to omit the node's service.": (
-        "tests/cli/test_usage.py::test_stopped_node_cannot_be_signalled",
-    ),
-    "It expects the suggested audit to name one participant, which misses half-done transactions.": (
-        "tests/participants/test_open_commits.py::test_overdue_branch_from_before_recovery_leads_to_audit",
+    "It expects requests to share a transaction in SQLite or MariaDB, which now needs share_transactions.": (
+        "tests/participants/test_database.py::test_batch_commits_once_and_isolates_requests",
+        *(
+            f"tests/differential/test_participants.py::test_votes_and_rows_equal_those_of_plain_transactions[{case}-"
+            for case in ("mariadb-HistoryByTransaction", "sqlite-DeferredKeyOfLaterRequest")
+        ),
     ),
 }
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.participants import seat_participant
-from tests.releases.commits import RELEASE_0_4, RELEASE_0_5, RELEASE_0_8, RELEASE_0_9, RELEASE_0_10
+from tests.releases.commits import RELEASE_0_4, RELEASE_0_5, RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, RELEASE_0_11
 from tests.releases.sources import ROOT, unpack
 
 pytestmark = pytest.mark.real_start
@@ -90,8 +90,9 @@ show("accounts", SqliteParticipant("bank.db"))
         (RELEASE_0_8, PROGRAM + SINCE_0_5 + SINCE_0_8),
         (RELEASE_0_9, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
         (RELEASE_0_10, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
+        (RELEASE_0_11, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
     ],
-    ids=["0.4", "0.5", "0.8", "0.9", "0.10"],
+    ids=["0.4", "0.5", "0.8", "0.9", "0.10", "0.11"],
 )
 def test_captured_hashes_match_release(tmp_path: Path, commit: str, program: str) -> None:
     def hashes(source: Path) -> dict[str, str]:
