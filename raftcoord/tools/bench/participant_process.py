@@ -51,7 +51,9 @@ class Bank(DatabaseParticipant):
 
 
 def _execute(connection: Any, sql: str, *values: int) -> Any:
-    return connection.execute(sql if isinstance(connection, sqlite3.Connection) else sql.replace("?", "%s"), values)
+    cursor = connection.cursor()
+    cursor.execute(sql if isinstance(connection, sqlite3.Connection) else sql.replace("?", "%s"), values)
+    return cursor
 
 
 def serve_bank(name: str, url: str, config: str, concurrency: int, share_transactions: bool | None) -> None:

@@ -17,10 +17,11 @@ def run(line: str) -> Result:
     return CliRunner().invoke(main, f"bench transfer --nodes 1 --in-flight 2 --seconds 0.1 {line}")
 
 
-def test_participants_are_compared_with_plain_sql() -> None:
-    result = run("--database sqlite --accounts 3")
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("mariadb", marks=pytest.mark.slow("it starts a server"))])
+def test_participants_are_compared_with_plain_sql(database: str) -> None:
+    result = run(f"--database {database} --accounts 3")
     assert result.exit_code == 0, result.output
-    (row,) = [line.replace(",", "").split() for line in result.stdout.splitlines() if line.startswith("sqlite ")]
+    (row,) = [line.replace(",", "").split() for line in result.stdout.splitlines() if line.startswith(f"{database} ")]
     assert min(map(float, row[1:4])) > 0
 
 
