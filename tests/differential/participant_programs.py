@@ -134,6 +134,23 @@ class DictRows(Program):
         return run(connection, "SELECT count(*) AS earlier FROM entries")[0]["earlier"]
 
 
+class SecondConnection(Program):
+    """Checks through another connection, as a service's models do, that the number is free."""
+
+    databases = EVERY_DATABASE
+    payloads = (1, 2, 3, 5, 6, 2)
+    votes = "yyyyyn"
+    differs_if_shared = "Participants: a second connection"
+
+    def start_observing(self, connection: Any) -> None:
+        self.second = connection
+
+    def note(self, connection: Any, number: int) -> object:
+        if run(self.second, f"SELECT 1 FROM entries WHERE number = {number}"):
+            raise VoteNo("taken")
+        return "reserved"
+
+
 class SqlAlchemyCore(Program):
     """Follows the reference, which creates the engine in ``configure``."""
 
@@ -336,6 +353,19 @@ class IsolationLevel(Program):
 
     def note(self, connection: Any, number: int) -> object:
         return run(connection, "SHOW VARIABLES WHERE variable_name IN ('tx_isolation', 'transaction_isolation')")[0][1]
+
+
+class FullTextSearch(Program):
+    databases = ("mariadb", "mysql")
+    tables = ("CREATE TABLE entries (number INT, note VARCHAR(40), FULLTEXT (note))",)
+    payloads = (1, 2, 3, 5, 6, 2)
+    votes = "yyyyyn"
+    differs_if_shared = "Participants: full-text search"
+
+    def note(self, connection: Any, number: int) -> object:
+        if run(connection, f"SELECT 1 FROM entries WHERE MATCH (note) AGAINST ('film{number}' IN BOOLEAN MODE)"):
+            raise VoteNo("duplicate")
+        return f"film{number}"
 
 
 class HistoryByTime(Program):

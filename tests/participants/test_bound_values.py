@@ -76,7 +76,7 @@ def test_program_settings_do_not_affect_rows(
     states = run_branches(shop)
     (prepared,) = shop.prepared()
     assert shop.prepare(prepared, 2) == Vote.yes({"number": 2})
-    sql = "SELECT participant, txid, state, typeof(at_ms), payload = '' FROM raftcoord_branches"
+    sql = "SELECT participant, txid, state, typeof(at_ms), instr(payload, ':') = 0 FROM raftcoord_branches"
     assert set(seat_participant.rows(f"sqlite:///{tmp_path}/shop.db", sql)) == {
         ("shop", str(txid), state, "integer", state != "prepared") for txid, state in states.items()
     }

@@ -1,0 +1,159 @@
+"""Performs a program's actions on a real database. Every error comes from the database itself."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import pymysql
+
+from raftcoord.databases import drivers
+from raftcoord.participants.database import VoteNo
+from tests.participants.generated.programs import FAULTS, Action, Function, Savepoint
+
+_LOCK_ROWS = 300
+"""InnoDB rolls back the smaller of two deadlocked transactions, so the rival changes this many rows."""
+
+
+def run(connection: Any, sql: str) -> list[Any]:
+    cursor = connection.cursor()
+    cursor.execute(sql)
+    return list(cursor.fetchall()) if cursor.description else []
+
+
+@dataclass
+class Call:
+    """One call of a function. ``seen`` has the number of other calls' rows that each of its reads has found."""
+
+    request: int
+    function: str
+    has_faults: bool
+    seen: list[tuple[Action, int]] = field(default_factory=list)
+    has_committed: bool = False
+    """Whether it has released a savepoint outside a transaction, which SQLite treats as a commit."""
+
+
+class Database:
+    """The tables of all programs, and two more connections: an observer, and a rival that takes locks."""
+
+    def __init__(self, kind: str, url: str) -> None:
+        self.kind = kind
+        self.url = url
+        self._stack = ExitStack()
+        self.observer = self._stack.enter_context(closing(drivers.connect(url))).connection
+        self._rival = self._stack.enter_context(closing(drivers.connect(url))).connection
+        self._rival_thread = self._stack.enter_context(ThreadPoolExecutor(1))
+        self._unread_cursors: list[Any] = []
+        run(self.observer, "CREATE TABLE effects (request INT, name VARCHAR(8))")
+        run(self.observer, "CREATE TABLE locks (id INT PRIMARY KEY, changes INT)")
+        run(self.observer, f"INSERT INTO locks VALUES {', '.join(f'({each}, 0)' for each in range(_LOCK_ROWS))}")
+        if kind == "sqlite":
+            run(self._rival, "PRAGMA busy_timeout = 0")
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def close_cursors(self) -> None:
+        while self._unread_cursors:
+            with suppress(Exception):  # its connection may be closed
+                self._unread_cursors.pop().close()
+
+    def is_fatal(self, action: Action) -> bool:
+        """Return whether a plain transaction can fail because of this action."""
+        if action in (Action.VIOLATION, Action.LOCK_TIMEOUT):
+            return self.kind == "postgresql"
+        return action in FAULTS
+
+    def perform(self, connection: Any, function: Function, call: Call, depth: int = 0) -> None:
+        for each in function:
+            if isinstance(each, Savepoint):
+                run(connection, f"SAVEPOINT own{depth}")
+                self.perform(connection, each.actions, call, depth + 1)
+                if not each.is_kept:
+                    run(connection, f"ROLLBACK TO SAVEPOINT own{depth}")
+                run(connection, f"RELEASE SAVEPOINT own{depth}")
+                call.has_committed |= self.kind == "sqlite" and not connection.in_transaction
+            elif call.has_faults or each not in FAULTS:
+                self._perform_action(connection, each, call)
+
+    def _perform_action(self, connection: Any, action: Action, call: Call) -> None:
+        match action:
+            case Action.WRITE:
+                run(connection, f"INSERT INTO effects VALUES ({call.request}, '{call.function}')")
+            case Action.READ | Action.READ_ELSEWHERE:
+                sql = f"SELECT count(*) FROM effects WHERE request <> {call.request} OR name <> '{call.function}'"
+                ((count,),) = run(connection if action is Action.READ else self.observer, sql)
+                call.seen.append((action, count))
+            case Action.LEAVE_CURSOR:
+                self._leave_cursor(connection)
+            case Action.VIOLATION:
+                _catch(connection, "INSERT INTO locks VALUES (0, 0)")
+            case Action.LOCK_TIMEOUT:
+                self._catch_lock_timeout(connection)
+            case Action.DEADLOCK if self.kind != "sqlite":  # SQLite has one writer, and therefore no deadlocks
+                self._catch_deadlock(connection)
+            case Action.DEADLOCK | Action.ENDING_ERROR:
+                self._catch_ending_error(connection)
+            case Action.VOTE_NO:
+                raise VoteNo("refused")
+            case Action.RAISE:
+                raise ValueError("failed")
+
+    def _leave_cursor(self, connection: Any) -> None:
+        is_pymysql = isinstance(connection, pymysql.Connection)
+        cursor = connection.cursor(pymysql.cursors.SSCursor) if is_pymysql else connection.cursor()
+        self._unread_cursors.append(cursor)
+        cursor.execute("SELECT id FROM locks")
+        cursor.fetchone()
+
+    @contextmanager
+    def _rival_transaction(self) -> Iterator[None]:
+        """Lock all rows of the table ``locks`` but the first."""
+        run(self._rival, "BEGIN")
+        try:
+            run(self._rival, "UPDATE locks SET changes = changes + 1 WHERE id > 1")
+            yield
+        finally:
+            run(self._rival, "ROLLBACK")
+
+    def _catch_lock_timeout(self, connection: Any) -> None:
+        if self.kind == "sqlite":  # the function has the file's lock, so only its second connection can time out
+            with suppress(sqlite3.OperationalError):
+                run(self._rival, "UPDATE locks SET changes = 0 WHERE id = 2")
+            return
+        with self._rival_transaction():
+            _catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE NOWAIT")
+
+    def _catch_deadlock(self, connection: Any) -> None:
+        if self.kind == "postgresql":
+            run(connection, "SET LOCAL deadlock_timeout = '10ms'")
+        with self._rival_transaction():
+            run(connection, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
+            waiting = self._rival_thread.submit(run, self._rival, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
+            _catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE")
+            waiting.result(30)
+
+    def _catch_ending_error(self, connection: Any) -> None:
+        if self.kind == "sqlite":
+            _catch(connection, "INSERT OR ROLLBACK INTO locks VALUES (0, 0)")
+        elif self.kind == "postgresql":
+            _catch(connection, "SELECT pg_terminate_backend(pg_backend_pid())")
+        else:
+            with suppress(connection.Error):
+                run(connection, "KILL CONNECTION_ID()")
+            with suppress(connection.Error):  # MySQL closes the connection after its response
+                run(connection, "SELECT 1")
+            connection.connect()  # as ping(reconnect=True) does
+
+
+def _catch(connection: Any, sql: str) -> None:
+    """Run a statement that fails, and continue."""
+    try:
+        run(connection, sql)
+    except connection.Error:
+        return
+    raise SystemExit(f"the statement did not fail: {sql}")  # the participant would turn an exception into a vote

@@ -1,0 +1,37 @@
+"""A seeded sample of the programs in tests/participants/generated."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.databases.banks import new_database
+from tests.participants.generated.actions import Database
+from tests.participants.generated.judge import LISTED_DIFFERENCE, SETUPS, Setup, judge
+from tests.participants.generated.programs import generate
+
+PROGRAMS_PER_SETUP = 12
+
+pytestmark = pytest.mark.filterwarnings("ignore:Previous unbuffered result")
+
+
+@pytest.fixture(scope="module", params=["sqlite", "postgresql", "mariadb", "mysql"])
+def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Database]:
+    if request.param == "sqlite":
+        url = f"sqlite:///{tmp_path_factory.mktemp('generated')}/generated.db?mode=rwc"
+    else:
+        url = request.getfixturevalue(request.param).create_database(new_database())
+    with closing(Database(request.param, url)) as made:
+        yield made
+
+
+@pytest.mark.parametrize("setup", SETUPS, ids=Setup.describe)
+def test_generated_programs_keep_the_rules(database: Database, setup: Setup, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.CRITICAL, "raftcoord.participants")  # the programs fail on purpose
+    for seed in range(SETUPS.index(setup), PROGRAMS_PER_SETUP * len(SETUPS), len(SETUPS)):
+        program = generate(seed)
+        findings = [each for each in judge(database, program, setup) if each.rule != LISTED_DIFFERENCE]
+        assert not findings, f"seed {seed}:\n{program.describe()}"
