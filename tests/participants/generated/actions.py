@@ -14,6 +14,7 @@ import pymysql
 from raftcoord.databases import drivers
 from raftcoord.participants.database import VoteNo
 from tests.participants.generated.programs import FAULTS, Action, Function, Savepoint
+from tests.support.until import until
 
 _LOCK_ROWS = 300
 """InnoDB rolls back the smaller of two deadlocked transactions, so the rival changes this many rows."""
@@ -137,6 +138,20 @@ class Database:
             _catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE")
             waiting.result(30)
 
+    def catch_deadlock_in_one_statement(self, connection: Any) -> None:
+        """Make a statement deadlock in MariaDB or MySQL, even in autocommit mode."""
+
+        def close_cycle() -> None:
+            # The statement has locked its first row once it has changed it.
+            until(lambda: run(self._rival, "SELECT changes FROM locks WHERE id = 1")[0][0], "the first change")
+            run(self._rival, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
+
+        run(self._rival, "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
+        with self._rival_transaction():
+            waiting = self._rival_thread.submit(close_cycle)
+            _catch(connection, "UPDATE locks SET changes = 1 WHERE id IN (1, 2)")
+            waiting.result(30)
+
     def _catch_ending_error(self, connection: Any) -> None:
         if self.kind == "sqlite":
             _catch(connection, "INSERT OR ROLLBACK INTO locks VALUES (0, 0)")
@@ -154,6 +169,6 @@ def _catch(connection: Any, sql: str) -> None:
     """Run a statement that fails, and continue."""
     try:
         run(connection, sql)
-    except connection.Error:
+    except Exception:
         return
     raise SystemExit(f"the statement did not fail: {sql}")  # the participant would turn an exception into a vote
