@@ -25,6 +25,7 @@ def main(kind: str, seed: int, count: int) -> None:
     """Judge generated participants on a temporary database."""
     logging.disable()  # the programs fail on purpose
     warnings.filterwarnings("ignore", "Previous unbuffered result")
+    sys.unraisablehook = lambda _: None  # PyMySQL tries to finish an unread result on a closed connection
     broken = Counter[str]()
     with ExitStack() as stack:
         if kind == "sqlite":

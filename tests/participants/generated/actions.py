@@ -54,6 +54,8 @@ class Database:
         run(self.observer, f"INSERT INTO locks VALUES {', '.join(f'({each}, 0)' for each in range(_LOCK_ROWS))}")
         if kind == "sqlite":
             run(self._rival, "PRAGMA busy_timeout = 0")
+        elif kind == "postgresql":
+            run(self._rival, "SET deadlock_timeout = '1min'")  # the session that finds a deadlock is its victim
 
     def close(self) -> None:
         self._stack.close()
