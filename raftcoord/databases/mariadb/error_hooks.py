@@ -12,7 +12,7 @@ from typing import Any, Final
 
 OnError = Callable[[Exception], None]
 
-_CURSOR_METHODS: Final = ("execute", "executemany", "callproc", "nextset", "fetchone", "fetchmany", "fetchall")
+_CURSOR_METHODS: Final = ("execute", "executemany", "callproc", "nextset", "fetchone", "fetchmany", "fetchall", "close")
 
 
 def _wrap(function: Callable[..., Any], on_error: OnError) -> Callable[..., Any]:

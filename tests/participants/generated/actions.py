@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pymysql
+import pytest
 
 from raftcoord.databases import drivers
 from raftcoord.participants.database import VoteNo
@@ -140,8 +141,9 @@ class Database:
             _catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE")
             waiting.result(30)
 
-    def catch_deadlock_in_one_statement(self, connection: Any) -> None:
-        """Make a statement deadlock in MariaDB or MySQL, even in autocommit mode."""
+    @contextmanager
+    def expect_deadlock_in_one_statement(self) -> Iterator[None]:
+        """Make the block's UPDATE of the locks 1 and 2 deadlock in MariaDB or MySQL, even in autocommit mode."""
 
         def close_cycle() -> None:
             # The statement has locked its first row once it has changed it.
@@ -151,7 +153,8 @@ class Database:
         run(self._rival, "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
         with self._rival_transaction():
             waiting = self._rival_thread.submit(close_cycle)
-            _catch(connection, "UPDATE locks SET changes = 1 WHERE id IN (1, 2)")
+            with pytest.raises(Exception, match="Deadlock"):
+                yield
             waiting.result(30)
 
     def _catch_ending_error(self, connection: Any) -> None:
