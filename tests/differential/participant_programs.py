@@ -152,7 +152,7 @@ class SecondConnection(Program):
 
 
 class SqlAlchemyCore(Program):
-    """Follows the reference, which creates the engine in ``configure``."""
+    """Follows the reference of 0.11, which created the engine in ``configure``."""
 
     databases = EVERY_DATABASE
     votes = "yyyyyn"

@@ -45,6 +45,8 @@ class Database:
     def __init__(self, kind: str, url: str) -> None:
         self.kind = kind
         self.url = url
+        self.target: Any = url
+        """The participant's second argument."""
         self._stack = ExitStack()
         self.observer = self._stack.enter_context(closing(drivers.connect(url))).connection
         self._rival = self._stack.enter_context(closing(drivers.connect(url))).connection
@@ -75,31 +77,50 @@ class Database:
     def perform(self, connection: Any, function: Function, call: Call, depth: int = 0) -> None:
         for each in function:
             if isinstance(each, Savepoint):
-                run(connection, f"SAVEPOINT own{depth}")
-                self.perform(connection, each.actions, call, depth + 1)
-                if not each.is_kept:
-                    run(connection, f"ROLLBACK TO SAVEPOINT own{depth}")
-                run(connection, f"RELEASE SAVEPOINT own{depth}")
-                call.has_committed |= self.kind == "sqlite" and not connection.in_transaction
+                with self._savepoint(connection, depth, is_kept=each.is_kept):
+                    self.perform(connection, each.actions, call, depth + 1)
+                call.has_committed |= self.kind == "sqlite" and not self._get_driver(connection).in_transaction
             elif call.has_faults or each not in FAULTS:
                 self._perform_action(connection, each, call)
+
+    # -- the operations that an ORM replaces
+
+    def _run(self, connection: Any, sql: str) -> list[Any]:
+        return run(connection, sql)
+
+    def _get_driver(self, connection: Any) -> Any:
+        return connection
+
+    @contextmanager
+    def _savepoint(self, connection: Any, depth: int, *, is_kept: bool) -> Iterator[None]:
+        run(connection, f"SAVEPOINT own{depth}")
+        yield
+        if not is_kept:
+            run(connection, f"ROLLBACK TO SAVEPOINT own{depth}")
+        run(connection, f"RELEASE SAVEPOINT own{depth}")
+
+    def _reconnect(self, connection: Any) -> None:
+        connection.connect()  # as ping(reconnect=True) does
+
+    # -- the actions
 
     def _perform_action(self, connection: Any, action: Action, call: Call) -> None:
         match action:
             case Action.WRITE:
-                run(connection, f"INSERT INTO effects VALUES ({call.request}, '{call.function}')")
+                self._run(connection, f"INSERT INTO effects VALUES ({call.request}, '{call.function}')")
             case Action.READ | Action.READ_ELSEWHERE:
                 sql = f"SELECT count(*) FROM effects WHERE request <> {call.request} OR name <> '{call.function}'"
-                ((count,),) = run(connection if action is Action.READ else self.observer, sql)
+                ((count,),) = self._run(connection, sql) if action is Action.READ else run(self.observer, sql)
                 call.seen.append((action, count))
             case Action.LEAVE_CURSOR:
-                self._leave_cursor(connection)
+                self._leave_cursor(self._get_driver(connection))
             case Action.VIOLATION:
-                _catch(connection, "INSERT INTO locks VALUES (0, 0)")
+                self._catch(connection, "INSERT INTO locks VALUES (0, 0)")
             case Action.LOCK_TIMEOUT:
                 self._catch_lock_timeout(connection)
             case Action.DEADLOCK if self.kind != "sqlite":  # SQLite has one writer, and therefore no deadlocks
-                self._catch_deadlock(connection)
+                with _expect_error():
+                    self.cause_deadlock(connection)
             case Action.DEADLOCK | Action.ENDING_ERROR:
                 self._catch_ending_error(connection)
             case Action.VOTE_NO:
@@ -130,16 +151,19 @@ class Database:
                 run(self._rival, "UPDATE locks SET changes = 0 WHERE id = 2")
             return
         with self._rival_transaction():
-            _catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE NOWAIT")
+            self._catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE NOWAIT")
 
-    def _catch_deadlock(self, connection: Any) -> None:
+    def cause_deadlock(self, connection: Any) -> None:
+        """Raise the error of a deadlock, of which ``connection`` is the victim."""
         if self.kind == "postgresql":
-            run(connection, "SET LOCAL deadlock_timeout = '10ms'")
+            self._run(connection, "SET LOCAL deadlock_timeout = '10ms'")
         with self._rival_transaction():
-            run(connection, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
+            self._run(connection, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
             waiting = self._rival_thread.submit(run, self._rival, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
-            _catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE")
-            waiting.result(30)
+            try:
+                self._run(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE")
+            finally:
+                waiting.result(30)
 
     @contextmanager
     def expect_deadlock_in_one_statement(self) -> Iterator[None]:
@@ -159,21 +183,26 @@ class Database:
 
     def _catch_ending_error(self, connection: Any) -> None:
         if self.kind == "sqlite":
-            _catch(connection, "INSERT OR ROLLBACK INTO locks VALUES (0, 0)")
+            self._catch(connection, "INSERT OR ROLLBACK INTO locks VALUES (0, 0)")
         elif self.kind == "postgresql":
-            _catch(connection, "SELECT pg_terminate_backend(pg_backend_pid())")
+            self._catch(connection, "SELECT pg_terminate_backend(pg_backend_pid())")
         else:
-            with suppress(connection.Error):
-                run(connection, "KILL CONNECTION_ID()")
-            with suppress(connection.Error):  # MySQL closes the connection after its response
-                run(connection, "SELECT 1")
-            connection.connect()  # as ping(reconnect=True) does
+            with suppress(Exception):
+                self._run(connection, "KILL CONNECTION_ID()")
+            with suppress(Exception):  # MySQL closes the connection after its response
+                self._run(connection, "SELECT 1")
+            self._reconnect(connection)
+
+    def _catch(self, connection: Any, sql: str) -> None:
+        with _expect_error():
+            self._run(connection, sql)
 
 
-def _catch(connection: Any, sql: str) -> None:
-    """Run a statement that fails, and continue."""
+@contextmanager
+def _expect_error() -> Iterator[None]:
+    """Catch the block's error, and continue."""
     try:
-        run(connection, sql)
+        yield
     except Exception:
         return
-    raise SystemExit(f"the statement did not fail: {sql}")  # the participant would turn an exception into a vote
+    raise SystemExit("a statement did not fail")  # the participant would turn an exception into a vote

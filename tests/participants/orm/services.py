@@ -1,0 +1,212 @@
+"""One small service in each ORM, with the same operations on a table of items."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from raftcoord.participants.database import DatabaseParticipant
+from tests.participants import seat_participant
+
+SETUP = "RAFTCOORD_TEST_ORM"
+"""The environment variable with the JSON list [ORM, URL, variant]."""
+POOLER_PORT = "RAFTCOORD_TEST_POOLER_PORT"
+"""The environment variable with the port through which the ORM connects, in the variant "pooler"."""
+
+
+class DjangoService:
+    def __init__(self, url: str, variant: str) -> None:
+        import django
+        import pymysql
+        from django.conf import settings
+
+        pymysql.install_as_MySQLdb()
+        if variant == "psycopg2":
+            sys.modules["psycopg"] = None  # type: ignore[assignment]
+        self._variant = variant
+        settings.configure(DATABASES={"default": self._describe(url)})
+        django.setup()
+        from django.db import IntegrityError, models, transaction
+
+        class Item(models.Model):
+            amount = models.IntegerField()
+
+            class Meta:
+                app_label = "shop"
+                db_table = "items"
+
+        self.item = Item
+        self.violation = IntegrityError
+        self._transaction = transaction
+
+    def _describe(self, url: str) -> dict[str, Any]:
+        parts = urlsplit(url)
+        engine = {"sqlite": "sqlite3", "mariadb": "mysql"}.get(parts.scheme, parts.scheme)
+        options = {
+            "pool": {"pool": {"min_size": 1, "max_size": 4, "timeout": 10}},
+            "repeatable read": {"isolation_level": 3 if engine == "postgresql" else "repeatable read"},
+        }
+        return {
+            "ENGINE": f"django.db.backends.{engine}",
+            "NAME": parts.path[1:],
+            "USER": parts.username or "",
+            "HOST": parts.hostname or "",
+            "PORT": os.environ.get(POOLER_PORT) or parts.port or "",
+            "OPTIONS": options.get(self._variant, {}),
+        }
+
+    def make_adapter(self, url: str, alias: str = "default") -> Any:
+        from django.db import connections
+
+        from raftcoord.participants.django import DjangoDatabase
+
+        connections.settings.setdefault(alias, dict(connections.settings["default"]))
+        connections[alias].close()
+        if self._variant == "pool":
+            connections[alias].close_pool()
+        connections[alias].settings_dict.update(self._describe(url))
+        return DjangoDatabase(alias)
+
+    @contextmanager
+    def plain_transaction(self) -> Iterator[Any]:
+        from django.db import connection
+
+        connection.close()
+        with self._transaction.atomic():
+            yield connection
+
+    @contextmanager
+    def savepoint(self, db: Any) -> Iterator[None]:
+        with self._transaction.atomic():
+            yield
+
+    def run(self, db: Any, sql: str) -> list[Any]:
+        with db.cursor() as cursor:
+            cursor.execute(sql)
+            return list(cursor.fetchall()) if cursor.description else []
+
+    def add(self, db: Any, number: int) -> None:
+        self.item.objects.using(db.alias).create(id=number, amount=0)
+
+    def increase(self, db: Any, number: int) -> None:
+        item = self.item.objects.using(db.alias).select_for_update().get(id=number)
+        item.amount += 1
+        item.save()
+
+    def stream(self, db: Any) -> list[int]:
+        return [each.id for each in self.item.objects.select_for_update().order_by("id").iterator()]
+
+    def after_commit(self, db: Any, hook: Callable[[], object]) -> None:
+        self._transaction.on_commit(hook)
+
+    @contextmanager
+    def on_insert(self, receiver: Callable[[Any], object]) -> Iterator[None]:
+        from django.db import connection, models
+
+        def receive(**_: Any) -> None:
+            receiver(connection)
+
+        models.signals.post_save.connect(receive, self.item)
+        yield
+        models.signals.post_save.disconnect(receive, self.item)
+
+
+class SqlAlchemyService:
+    def __init__(self, url: str, variant: str) -> None:
+        import sqlalchemy
+        from sqlalchemy import orm
+
+        class Item(orm.declarative_base()):  # type: ignore[misc]
+            __tablename__ = "items"
+            id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+            amount = sqlalchemy.Column(sqlalchemy.Integer)
+
+        self.item = Item
+        self.violation = sqlalchemy.exc.IntegrityError
+        self._variant = variant
+        self._sa = sqlalchemy
+
+    def make_adapter(self, url: str, alias: str = "") -> Any:
+        from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
+
+        scheme, _, rest = url.partition(":")
+        postgresql = "postgresql+psycopg2" if self._variant == "psycopg2" else "postgresql+psycopg"
+        driver = {"postgresql": postgresql, "sqlite": "sqlite"}.get(scheme, "mysql+pymysql")
+        options: dict[str, Any] = {"isolation_level": "REPEATABLE READ"} if self._variant == "repeatable read" else {}
+        if self._variant == "pooler":
+            options = {"connect_args": {"port": os.environ[POOLER_PORT], "prepare_threshold": None}}
+        self.engine = self._sa.create_engine(f"{driver}:{rest}", **options)
+        if scheme == "sqlite":  # SQLAlchemy's recipe, without which a plain savepoint can commit
+            self._sa.event.listen(self.engine, "connect", lambda driver, _: setattr(driver, "isolation_level", None))
+            self._sa.event.listen(self.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+        self.sessions = self._sa.orm.sessionmaker(self.engine)
+        return SqlAlchemyDatabase(self.sessions)
+
+    @contextmanager
+    def plain_transaction(self) -> Iterator[Any]:
+        with self.sessions() as session:
+            yield session
+            session.commit()
+
+    def savepoint(self, db: Any) -> Any:
+        return db.begin_nested()
+
+    def run(self, db: Any, sql: str) -> list[Any]:
+        result = db.execute(self._sa.text(sql))
+        return [tuple(row) for row in result] if result.returns_rows else []
+
+    def add(self, db: Any, number: int) -> None:
+        db.add(item := self.item(id=number, amount=0))
+        db.flush()
+        db.expunge(item)
+
+    def increase(self, db: Any, number: int) -> None:
+        db.get(self.item, number, with_for_update=True).amount += 1  # this stays unflushed
+
+    def stream(self, db: Any) -> list[int]:
+        query = self._sa.select(self.item).order_by(self.item.id).with_for_update().execution_options(yield_per=1)
+        return [each.id for each in db.scalars(query)]
+
+    @contextmanager
+    def on_insert(self, receiver: Callable[[Any], object]) -> Iterator[None]:
+        def receive(mapper: Any, connection: Any, item: Any) -> None:
+            receiver(connection)
+
+        self._sa.event.listen(self.item, "after_insert", receive)
+        yield
+        self._sa.event.remove(self.item, "after_insert", receive)
+
+
+@cache
+def get_service() -> Any:
+    orm, url, variant = json.loads(os.environ[SETUP])
+    return {"django": DjangoService, "sqlalchemy": SqlAlchemyService}[orm](url, variant)
+
+
+class Items(DatabaseParticipant):
+    """A participant for the conformance checks. An item is held with an amount of 0, and sold with 1."""
+
+    schema = ("CREATE TABLE IF NOT EXISTS items (id INTEGER PRIMARY KEY, amount INTEGER)",)
+
+    def reserve(self, db: Any, payload: Any) -> None:
+        get_service().add(db, payload["item"])
+
+    def confirm(self, db: Any, payload: Any) -> None:
+        get_service().increase(db, payload["item"])
+
+    def cancel(self, db: Any, payload: Any) -> None:
+        get_service().run(db, f"DELETE FROM items WHERE id = {payload['item']}")
+
+
+def make(directory: Path) -> Items:
+    url = seat_participant.url_in(directory)
+    items = Items("items", get_service().make_adapter(url, alias=directory.name))
+    items.url = url  # type: ignore[attr-defined]
+    return items

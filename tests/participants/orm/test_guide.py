@@ -1,0 +1,93 @@
+"""The programs of docs/guides/models.md run, and pass both type checkers."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftcoord import testing
+from raftcoord.processes.ports import find_free_ports
+from tests.support.paths import ROOT, program_environment
+from tests.support.until import until
+
+pytestmark = [pytest.mark.slow("it starts other programs"), pytest.mark.real_start]
+
+SETTINGS = """
+INSTALLED_APPS = ["shop"]
+SECRET_KEY = "test"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "stock.db", "TEST": {"NAME": "test.db"}}}
+"""
+ORDER = {"stock": {"item": "tea", "count": 2}}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (ROOT / "docs/guides/models.md").read_text()
+    for name, code in re.findall(r"^```python\n# ([\w/]+\.py)\n(.*?)^```", page, re.M | re.S):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(code)
+    (tmp_path / "shop/__init__.py").touch()
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+
+
+def run(*arguments: str) -> str:
+    command = [sys.executable, "-m", *arguments]
+    done = subprocess.run(command, env=program_environment(), capture_output=True, text=True, check=False, timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@contextmanager
+def running(*arguments: str) -> Iterator[None]:
+    """Run a program, and check that SIGTERM ends it without an error in its log."""
+    with Path("log").open("w") as log:
+        process = subprocess.Popen(
+            [sys.executable, "-m", *arguments], env=program_environment(), stdout=log, stderr=log
+        )
+    try:
+        yield
+    finally:
+        process.terminate()
+        process.wait(60)
+    assert "Traceback" not in Path("log").read_text()
+
+
+def test_tests_of_the_guide_pass() -> None:
+    with Path("shop/tests.py").open("a") as tests:
+        tests.write("\n\nclass SecondTest(StockTest):\n    pass\n")
+    assert "Ran 2 tests" in run("django", "test", "shop")
+    assert "1 passed" in run("pytest", "-p", "no:django", "test_stock.py")
+
+
+@pytest.mark.parametrize("table", ["shop_item", "items"], ids=["management command", "lifespan"])
+def test_service_sells_its_stock(table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (port,) = find_free_ports(1)
+    command = ["django", "serve_stock"] if table == "shop_item" else ["uvicorn", "app:app", f"--port={port}"]
+    with closing(sqlite3.connect("stock.db")) as database, testing.cluster() as cluster, cluster.client() as client:
+        database.execute(f"CREATE TABLE {table} AS SELECT 'tea' AS name, 3 AS free, 0 AS held")
+        monkeypatch.setenv("RAFTCOORD_CONFIG", str(cluster.config.path))
+        with running(*command):
+            until(lambda: client.submit(ORDER, wait="completed"), "the first sale", 60)
+            assert client.submit(ORDER).reason == "sold out"
+        assert database.execute(f"SELECT free, held FROM {table}").fetchall() == [(1, 0)]
+
+
+@pytest.mark.parametrize("checker", ["mypy", "pyright"])
+def test_programs_pass_the_type_checker(checker: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if checker == "pyright" and shutil.which("node") is None:
+        pytest.skip("NOT TESTED: Pyright: it needs Node.js")
+    monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # it would look for a newer release
+    mypy = ["--config-file=", f"--cache-dir={os.devnull}", "--check-untyped-defs", "--follow-imports=silent"]
+    options = [*mypy, "--disable-error-code=import-untyped"] if checker == "mypy" else ["--pythonpath", sys.executable]
+    assert re.search("Success|0 errors", run(checker, *options, "."))

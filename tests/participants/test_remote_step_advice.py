@@ -1,0 +1,88 @@
+"""The saga guide's remote steps work with an asynchronous client, and with Django's models after a lost connection."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from raftcoord.participants.steps import RemoteStep
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.types import TxId, VoteKind
+from tests.databases.banks import new_database
+from tests.support.pages import block
+from tests.support.paths import program_environment
+
+DJANGO_PROGRAM = """
+import sys, django, psycopg
+from urllib.parse import urlsplit
+from django.conf import settings
+from raftcoord import TxId
+from raftcoord.participants.steps import RemoteStep
+from raftcoord.testing import FakeProvider
+
+url = urlsplit(sys.argv[1])
+place = dict(NAME=url.path[1:], USER=url.username, HOST=url.hostname, PORT=url.port)
+settings.configure(DATABASES=dict(default=dict(ENGINE="django.db.backends.postgresql", **place)))
+django.setup()
+from django.db import models
+
+class Customer(models.Model):
+    card = models.TextField()
+    class Meta:
+        app_label = "shop"
+
+provider = FakeProvider()
+{step}
+step = Charge("charge", "sqlite:///charge.db")
+with psycopg.connect(sys.argv[1], autocommit=True) as admin:
+    admin.execute("CREATE TABLE shop_customer AS SELECT 1 AS id, 'visa' AS card")
+    for _ in range(3):
+        step.prepare(txid := TxId.new(), 1)
+        others = "datname = current_database() AND pid <> pg_backend_pid()"
+        admin.execute(f"SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_activity WHERE {{others}}")
+step.abort(txid)
+print(len(provider.charges), len(provider.refunds))
+"""
+
+
+def test_client_inside_the_method_serves_every_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "uvloop", None)  # it hides the failure of a shared client until there is load
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    paths = []
+
+    class Provider(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            paths.append(self.path)
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        names: dict[str, Any] = {"RemoteStep": RemoteStep, "httpx": httpx}
+        names["PROVIDER"] = f"http://127.0.0.1:{server.server_port}"
+        exec(block("python remote-client"), names)
+        with closing(names["Charge"]("charge", f"sqlite:///{tmp_path}/charge.db")) as step:
+            txids = [TxId.new() for _ in range(3)]
+            assert [step.prepare(txid, 950).kind for txid in txids] == [VoteKind.YES] * 3
+            step.abort(txids[-1])
+        server.shutdown()
+    assert paths == ["/charges"] * 3 + ["/refunds"]
+
+
+@pytest.mark.slow("it starts Django")
+def test_step_reads_models_after_the_server_has_closed_its_connection(
+    postgresql: DatabaseServer, tmp_path: Path
+) -> None:
+    program = DJANGO_PROGRAM.format(step=block("python remote-models"))
+    command = [sys.executable, "-c", program, postgresql.create_database(new_database())]
+    assert subprocess.check_output(command, cwd=tmp_path, env=program_environment(), text=True) == "3 1\n"
