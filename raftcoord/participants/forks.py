@@ -41,6 +41,8 @@ class _File:
     users: int = 0
     opened_by: int | None = None
     """The id of the process that has opened the connections, or None while they are closed."""
+    checked_by: int | None = None
+    """The id of the process that has searched for inherited connections. Only a fork can add one."""
 
 
 _files: Final[WeakKeyDictionary[Owner, _File]] = WeakKeyDictionary()
@@ -79,11 +81,14 @@ def using(owner: Owner) -> Iterator[None]:
     pid = os.getpid()
     file = _files[owner]
     with _lock:
-        openers = {each.opened_by for each in _files.values() if each.real_path == file.real_path}
+        is_inherited_here = file.checked_by != pid and any(
+            each.real_path == file.real_path and each.opened_by not in (pid, None) for each in _files.values()
+        )
+        file.checked_by = pid
         file.opened_by = file.opened_by or pid
         file.users += 1
     try:
-        if openers - {pid, None}:
+        if is_inherited_here:
             warn_once(
                 _log,
                 f"{file.real_path} was open when this process was forked, so SQLite cannot lock it, and commits can be "
