@@ -208,7 +208,8 @@ def decide_in_children(config: str, loop_name: str, is_first_interrupted: bool) 
 
 
 def test_child_does_not_receive_the_answer_of_another(pair: Pair, config: Config) -> None:
-    pair.changed(decide_in_children, str(config.path), "asyncio", True, before=["COMMITTED"], now=["ABORTED"])
+    """In 0.11 parent and child race for the answer, so that release has no result to compare with."""
+    assert pair.run(decide_in_children, str(config.path), "asyncio", True, is_earlier=False) == ["ABORTED"]
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])

@@ -21,6 +21,8 @@ FAULTS = ("COMMIT", "ROLLBACK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "refus
 POSITIONS = {"alone": (0, 1), "start": (0, 3), "middle": (1, 3), "end": (2, 3)}
 """The index of the faulty request, and the size of its group."""
 FUNCTIONS = ("reserve", "confirm", "cancel")
+_PAYLOAD = "CASE WHEN state = 'prepared' THEN payload END"
+"""No release reads the payload of a finished branch. After 0.11 the column holds a random mark there."""
 
 
 class Faulty(DatabaseParticipant):
@@ -93,7 +95,7 @@ def run_faults(url: str, driver: str, functions: list[str]) -> dict[str, Any]:
             for requests in (prepares, outcomes, outcomes):
                 replies.append(_serve(participant, requests))
                 for each in prepares:
-                    sql = f"SELECT state, payload FROM raftcoord_branches WHERE txid = '{each.txid}'"
+                    sql = f"SELECT state, {_PAYLOAD} FROM raftcoord_branches WHERE txid = '{each.txid}'"
                     stored.append(execute(reader, sql, reads=True).rows)
             sql = f"SELECT number, name FROM calls WHERE number >= {prepares[0].payload} ORDER BY number, name"
             found[f"{function}, {fault}, {position}"] = {
