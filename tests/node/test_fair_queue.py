@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +15,14 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.fair_queue import Tenant
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
+from raftcoord.tls.authority import Authority
+from raftcoord.tls.keyring import Keyring
+from raftcoord.tls.principals import Principal
 from raftcoord.types import State
 from tests.node.local_consensus import Log
 from tests.node.world import SILENCE, YES, Bank, Caller, Served, new_txid, serving, serving_one
 from tests.support.until import async_until
+from tests.tls.connections import open_as
 
 SHARE = 3
 PATIENT_MS = 60_000
@@ -164,10 +170,6 @@ async def test_tenant_over_limit_gets_overloaded_error(bounds: NodeBounds, paylo
 
 
 async def test_connections_of_one_identity_share_tenant(tmp_path: Path) -> None:
-    from raftcoord.tls.authority import Authority
-    from raftcoord.tls.principals import Principal
-    from tests.tls.connections import open_as
-
     authority = Authority.init(tmp_path, "test")
     authority.issue(Principal.parse("node:n1"))
     shop = authority.issue(Principal.parse("client:shop"))
@@ -181,6 +183,46 @@ async def test_connections_of_one_identity_share_tenant(tmp_path: Path) -> None:
         for each in callers:
             each.conn.close("done")
         await async_until(lambda: not list_tenants(served))
+
+
+@asynccontextmanager
+async def serving_fleet(directory: Path, connections: int) -> AsyncIterator[tuple[Served, list[Caller], Bank]]:
+    """Yield a node, callers that share a certificate, and a bank that holds its votes. Another client is active."""
+    authority = Authority.init(directory, "test")
+    authority.issue(Principal.parse("node:n1"))
+    web = authority.issue(Principal.parse("client:web"))
+    cron = authority.issue(Principal.parse("client:cron"))
+    bank = Bank("bank", prepare=SILENCE)
+    bank.tls = Keyring(authority.issue(Principal.parse("participant:bank"))).dialer("n1")
+    async with serving(Log("n1"), certificates=directory, bounds=BOUNDS) as (served,):
+        await bank.join(served)
+        fleet = [Caller(await open_as(served, web)) for _ in range(connections)]
+        await activate_tenants(served, fleet[0], Caller(await open_as(served, cron)))
+        yield served, fleet, bank
+
+
+async def commit_all(bank: Bank, asked: list[asyncio.Future[Any]]) -> None:
+    bank.script["prepare"] = YES
+    bank.speak(YES)
+    assert {State(answer[0]) for answer in await asyncio.gather(*asked)} == {State.COMMITTED}
+
+
+@pytest.mark.parametrize("threads", [1, SHARE])
+async def test_processes_that_share_a_certificate_are_not_queued(tmp_path: Path, threads: int) -> None:
+    async with serving_fleet(tmp_path, 20) as (_, fleet, bank):
+        asked = [each.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for each in fleet * threads]
+        await async_until(lambda: len(bank.heard) == len(asked))
+        await commit_all(bank, asked)
+
+
+@pytest.mark.parametrize(("floods", "share"), [(1, SHARE), (2, 3 * SHARE)])
+async def test_flood_gains_no_share_from_idle_connections(tmp_path: Path, floods: int, share: int) -> None:
+    async with serving_fleet(tmp_path, 20) as (served, fleet, bank):
+        asked = [each.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for each in fleet[:floods] * 50]
+        await async_until(lambda: list_tenants(served)[0].demand == len(asked))
+        await async_until(lambda: len(bank.heard) == share)
+        assert len(list_tenants(served)[0].waiting) == len(asked) - share
+        await commit_all(bank, asked)
 
 
 async def test_stopping_node_refuses_queued_requests() -> None:
