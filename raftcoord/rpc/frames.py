@@ -45,6 +45,8 @@ _HEADER: Final = struct.Struct(">I")
 _HEADER_BYTES: Final = _HEADER.size
 _pack_id: Final = _HEADER.pack
 _unpack_header: Final = _HEADER.unpack_from
+_REQUEST_HEAD_BYTES: Final = 32
+"""Enough for the array header, the kind and the id of a request."""
 _TLS_PREFIX: Final = 0x1603
 """The first two bytes of a TLS client (RFC 8446 section 5.1). As a length, they would mean 369 MB."""
 _TLS_MISMATCH_MESSAGE: Final = (
@@ -59,7 +61,7 @@ class FrameReader:
     ``max_bytes`` limits the frame size and may change between frames. For ``items_max``, see ``check_shape``.
     """
 
-    __slots__ = ("_at", "_held", "fault", "given", "items_max", "max_bytes")
+    __slots__ = ("_at", "_held", "_skipped_bytes", "fault", "given", "items_max", "max_bytes")
 
     def __init__(self, max_bytes: int, items_max: int = limits.FRAME_ITEMS_MAX) -> None:
         self.max_bytes = max_bytes
@@ -67,9 +69,10 @@ class FrameReader:
         self.fault = ""
         """The parse error that stopped the reader, or "". The malformed frame is discarded."""
         self.given = 0
-        """The number of messages returned so far."""
+        """The number of frames that were returned or skipped so far."""
         self._held = bytearray()
         self._at = 0  # the position of the next frame in ``_held``
+        self._skipped_bytes = 0  # what is still to come of a frame that was skipped
 
     @property
     def buffered_bytes(self) -> int:
@@ -85,6 +88,9 @@ class FrameReader:
         """Add received data. It may be split at any point."""
         if self.fault:
             return
+        if skipped := self._skipped_bytes:
+            self._skipped_bytes = max(0, skipped - len(data))
+            data = data[skipped:]
         if self._at:
             del self._held[: self._at]
             self._at = 0
@@ -133,6 +139,35 @@ class FrameReader:
         self._at = at
         self.given += len(messages)
         return messages, costs
+
+    def peek_request_id(self) -> int | None:
+        """Return the id of the next frame if it is an incomplete request, and otherwise None."""
+        if not self._count_missing_bytes():
+            return None
+        body = self._at + _HEADER_BYTES
+        unpacker = msgpack.Unpacker(max_buffer_size=_REQUEST_HEAD_BYTES)
+        unpacker.feed(self._held[body : body + _REQUEST_HEAD_BYTES])
+        try:
+            length = unpacker.read_array_header()
+            kind = unpacker.unpack()
+            request_id = unpacker.unpack()
+        except _MSGPACK_ERRORS:
+            return None
+        is_request = length == 4 and type(kind) is int and kind == REQUEST
+        return request_id if is_request and type(request_id) is int and 0 <= request_id <= ID_MAX else None
+
+    def skip_frame(self) -> None:
+        """Discard the next frame, which must be incomplete, including the part that has yet to arrive."""
+        self._skipped_bytes = self._count_missing_bytes()
+        self.given += 1
+        self.clear()
+
+    def _count_missing_bytes(self) -> int:
+        """Return how many bytes of the next frame have not arrived, or 0 if its length is unknown or too large."""
+        if self.buffered_bytes < _HEADER_BYTES:
+            return 0
+        length: int = _unpack_header(self._held, self._at)[0]
+        return 0 if length > self.max_bytes else max(0, _HEADER_BYTES + length - self.buffered_bytes)
 
     def clear(self) -> None:
         """Discard the buffered bytes."""

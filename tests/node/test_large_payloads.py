@@ -1,0 +1,43 @@
+"""Large payloads for a participant that pauses take a bounded amount of memory, and abort nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from raftcoord.limits import ConnectionBounds
+from raftcoord.rpc import codes
+from raftcoord.rpc.codes import RpcError
+from raftcoord.types import State
+from tests.node.world import Bank, Caller, new_txid, serving_one
+from tests.support.until import async_until
+
+PAYLOAD = "x" * 1_000_000
+
+
+@pytest.mark.parametrize("instances", [1, 4])
+def test_payloads_for_paused_participant_commit_or_are_refused(instances: int) -> None:
+    async def main() -> None:
+        async with serving_one() as served:
+            banks = [Bank("bank") for _ in range(instances)]
+            for number, bank in enumerate(banks):
+                bank.instance = str(number)
+                await bank.join(served)
+                bank.conns[0]._transport.pause_reading()
+            client = await Caller.of(served)
+            txids = [new_txid() for _ in range(120)]
+            asked = [client.begin("submit", txid, {"bank": PAYLOAD}, 60_000, "decided") for txid in txids]
+            await async_until(lambda: asked[-1].done())
+            unsent = sum(conn.unsent_bytes for conn in served.node._server.connections)
+            assert unsent < ConnectionBounds.unsent_requests_bytes_max + 2 * instances * len(PAYLOAD)
+            for bank in banks:
+                bank.conns[0]._transport.resume_reading()
+            results = await asyncio.gather(*asked, return_exceptions=True)
+            kinds = Counter(each.code if isinstance(each, RpcError) else State(each[0]) for each in results)
+            assert set(kinds) == {State.COMMITTED, codes.OVERLOADED}
+            assert sum(served.decision(txid) is not None for txid in txids) == kinds[State.COMMITTED]
+            assert State((await client.submit(new_txid(), "bank"))[0]) is State.COMMITTED
+
+    asyncio.run(main())
