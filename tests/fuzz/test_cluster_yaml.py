@@ -94,6 +94,7 @@ documents = st.fixed_dictionaries(
         "retention_hours": st.floats(0, 9000) | ints,
         "allow_remote": st.booleans(),
         "past_mib": st.integers(0, 5000) | ints,
+        "max_connections": st.integers(0, 20_000) | ints,
         "allow_network_disk": st.booleans(),
     },
 )  # fmt: skip
