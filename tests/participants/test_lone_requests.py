@@ -140,3 +140,17 @@ def test_file_that_is_replaced_during_reserve_gets_no_vote(tmp_path: Path) -> No
     journal = Replacing("journal", f"sqlite:///{tmp_path}/journal.db")
     with closing(journal), pytest.raises(StorageError, match="was replaced"):
         journal.prepare(TxId.new(), 1)
+
+
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_connection_whose_literals_are_utf16_can_prepare(request: pytest.FixtureRequest, server: str) -> None:
+    url = request.getfixturevalue(server).create_database(new_database())
+
+    def configure(connection: Any) -> None:
+        connection.cursor().execute("SET character_set_connection = utf16")
+
+    with closing(Journal("journal", url, configure=configure)) as journal:
+        txid = TxId.new()
+        assert journal.prepare(txid, 1).kind is VoteKind.YES
+        journal.commit(txid)
+    assert count_calls(url) == {("reserve", 1): 1, ("confirm", 1): 1}
