@@ -47,10 +47,10 @@ class HandshakeQueue:
         now = self._loop.time()
         until = now + min(now - paused_at, _TURN_S_MAX)
         try:
-            while self._waiting:
+            while True:
                 start, _ = self._waiting.popitem()
                 start()
-                if self._loop.time() >= until:
+                if not self._waiting or self._loop.time() >= until:
                     break
         finally:
             self._loop.call_later(_PAUSE_S, self._run_turn, self._loop.time())
