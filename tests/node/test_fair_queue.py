@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -223,6 +224,16 @@ async def test_flood_gains_no_share_from_idle_connections(tmp_path: Path, floods
         await async_until(lambda: len(bank.heard) == share)
         assert len(list_tenants(served)[0].waiting) == len(asked) - share
         await commit_all(bank, asked)
+
+
+async def test_client_that_went_idle_first_is_not_held_when_it_returns_alone() -> None:
+    async with serving_one(bounds=replace(BOUNDS, tenant_active_ms=500)) as served:
+        first, second = await Caller.of(served), await Caller.of(served)
+        await activate_tenants(served, first, second)
+        await asyncio.sleep(0.3)
+        await second.decide(new_txid())
+        await asyncio.sleep(1.0)
+        assert list_tenants(served)[0].share == BOUNDS.tenant_open_max
 
 
 async def test_stopping_node_refuses_queued_requests() -> None:
