@@ -45,8 +45,8 @@ SERVICE_STORIES: Final = "tests.services.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
-    "--nodes 3": 0.11,
-    "--nodes 5": 0.12,
+    "--nodes 3": 0.10,
+    "--nodes 5": 0.10,
     "--settings raftcoord.tools.sim.sagas:settings": 0.06,
     "--settings raftcoord.tools.sim.over_http:settings": 0.08,
     "--settings raftcoord.tools.sim.snapshots:settings": 0.08,
@@ -57,6 +57,7 @@ HUNTS: Final = {
     "--settings raftcoord.tools.sim.failovers:settings": 0.06,
     "--settings raftcoord.tools.sim.failovers:sagas": 0.03,
     "--settings raftcoord.tools.sim.failovers:locks": 0.06,
+    "--settings raftcoord.tools.sim.lasting:settings": 0.03,
     "--settings raftcoord.tools.sim.bookings:settings": 0.05,
     "--settings raftcoord.tools.sim.bookings:sagas": 0.03,
     "--settings raftcoord.tools.sim.bookings:failovers": 0.03,

@@ -346,6 +346,8 @@ class SimRunner(DiskExecutor):
         self._rng = rng
         self._point = point
         self.sync_s = sync_s
+        self.slow_sync_s = 0.0
+        """If it is not 0, each write takes almost this long (s)."""
         self.hangs_until = 0.0
         """The virtual time before which no new write begins (s)."""
         self._quick_s = sync_s if quick_share and rng.random() < quick_share else 0.0
@@ -357,7 +359,7 @@ class SimRunner(DiskExecutor):
 
     @property
     def can_sync_inline(self) -> bool:
-        return self.sync_s <= self._quick_s
+        return self.sync_s <= self._quick_s and not self.slow_sync_s
 
     def run_timed(self, sync: Callable[[], Any]) -> Any:
         if not self.can_sync_inline:  # ``_run_write`` already calls the crash points
@@ -378,6 +380,8 @@ class SimRunner(DiskExecutor):
         self._loop.schedule_at(self._loop.now + self._draw_delay_s(), self._process, done, result, error)
 
     def _draw_delay_s(self) -> float:
+        if self.slow_sync_s:  # one half passes before the data is on disk, and the other afterwards
+            return self.slow_sync_s / 2 * self._rng.uniform(0.8, 1.0)
         delay = self.sync_s * self._rng.random()
         return delay * 50 if self._rng.random() < 0.01 else delay
 

@@ -85,6 +85,9 @@ CLUSTER, SERVICES, DATABASES = "cluster", "services", "databases"
 FAILOVERS: Final = "failovers"
 """The setup of failovers.py."""
 
+LASTING: Final = "lasting"
+"""The setup of lasting.py."""
+
 NODES, PARTICIPANTS = "nodes", "participants"
 """Group names that stand for all nodes or all participants in ``TargetSelector.names``."""
 _MACHINES: Final = (NODES, PARTICIPANTS)
@@ -117,6 +120,9 @@ def one_of(*names: str) -> TargetSelector:
 NO_TARGET: Final = TargetSelector(lambda draw: (), _MACHINES, None)
 NODE: Final = TargetSelector(lambda draw: [draw.rng.choice(draw.nodes)], (NODES,))
 ALL_NODES: Final = TargetSelector(lambda draw: draw.nodes, _MACHINES, None)
+SOME_NODES: Final = TargetSelector(
+    lambda draw: sorted(draw.rng.sample(list(draw.nodes), draw.rng.randint(1, len(draw.nodes)))), (NODES,), None
+)
 MINORITY: Final = TargetSelector(_pick_minority, _MACHINES, None)
 MACHINE: Final = TargetSelector(lambda draw: [_pick_machine(draw)], _MACHINES)
 MACHINES: Final = TargetSelector(lambda draw: [_pick_machine(draw)], _MACHINES, None)

@@ -46,6 +46,8 @@ class Machine:
     """Whether a disk error has been injected, which allows the node to halt."""
     fails_until: float = 0.0
     """The virtual time until which the participant fails every request (s)."""
+    slow_sync_s: float = 0.0
+    """The duration of each write while a lasting fault slows the disk (s), and otherwise 0."""
 
     @property
     def is_running(self) -> bool:

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from raftcoord.limits import ClockBounds, NodeBounds, ResolverBounds
+from raftcoord.limits import LOCK_WAITERS_MAX, ClockBounds, NodeBounds, ResolverBounds
 
 _PROCESS_ID: Final = 4711
 """The process id of every simulated process. Nodes report it, and the real one would differ in each run."""
@@ -47,6 +47,10 @@ class SmallLimits:
             return 0.0
         rushes, since_s = divmod(now, self.rush_s)
         return rushes * self.rush_s / 2 + min(since_s, self.rush_s / 2)
+
+
+REAL_LIMITS: Final = SmallLimits(None, ClockBounds(), NodeBounds(), ResolverBounds(), LOCK_WAITERS_MAX, 0.0)
+"""The product's default limits, for checks of progress. A retention of seconds would refuse slow transactions."""
 
 
 def draw_small_limits(seed: int) -> SmallLimits:
