@@ -43,6 +43,14 @@ class ReplicatedLedger(Protocol):
         """How long the current write has been hanging (s), or 0."""
 
     @property
+    def sync_s(self) -> float:
+        """The shorter of the last two syncs (s)."""
+
+    @property
+    def recent_elections(self) -> int:
+        """How often this node's term has changed in the last minute."""
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node considers itself the leader."""
 

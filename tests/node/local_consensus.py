@@ -138,6 +138,8 @@ class LocalConsensus:
     awaits_founding = False
     is_corrupt = False
     disk_hang_s = 0.0
+    sync_s = 0.0
+    recent_elections = 0
 
     def allow_founding(self) -> None:
         pass

@@ -435,11 +435,11 @@ class DrillCluster:
 
         return next(iter(await wait_until(find_refusing_peers, REFUSED_TIMEOUT_S)), "")
 
-    async def can_decide(self, name: str) -> bool:
-        """Check whether the node can commit an empty test transaction within DECIDE_TIMEOUT_S."""
-        params = [TxId.new(), int(Verdict.COMMIT), [], "", round(1000 * DECIDE_TIMEOUT_S)]
+    async def can_decide(self, name: str, timeout_s: float = DECIDE_TIMEOUT_S) -> bool:
+        """Check whether the node can commit an empty test transaction within ``timeout_s``."""
+        params = [TxId.new(), int(Verdict.COMMIT), [], "", round(1000 * timeout_s)]
         try:
-            await self.links[NodeName(name)].request("decide", params, timeout_s=2 * DECIDE_TIMEOUT_S)
+            await self.links[NodeName(name)].request("decide", params, timeout_s=2 * timeout_s)
         except RaftcoordError:
             return False
         return True

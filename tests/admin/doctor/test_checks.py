@@ -246,6 +246,20 @@ def test_hanging_disk_is_reported() -> None:
     assert "start the unreachable" not in str(nodes.check_statuses(dict.fromkeys(answers, answers["n2"])))
 
 
+def test_slow_disks_and_repeated_elections_are_reported() -> None:
+    slow = told() | {"leader": None, "sync_s": 2.04, "recent_elections": 11}
+    rows = nodes.check_statuses({"n1": slow, "n2": slow, "n3": slow | {"sync_s": 0.02}})
+    assert "election_ms" in having(rows, "node n2", "disk", "2.0 s").fix
+    assert "election_ms" in having(rows, "11 elections").fix
+    assert having(rows, "3 of 3", "have not elected one").verdict is Severity.ERROR
+    assert not [row for row in rows if row[:2] == ("node n3", "disk")]
+
+
+def test_elections_of_a_rolling_restart_are_not_reported() -> None:
+    rows = nodes.check_statuses({"n1": told("leader") | {"recent_elections": 6}, "n2": told()})
+    assert not [row for row in rows if row.check == "elections"]
+
+
 def test_unreachable_leader_is_not_called_missing() -> None:
     follower = told() | {"leader": "n1"}
     rows = nodes.check_statuses({"n1": Unavailable("no answer"), "n2": follower, "n3": follower})
