@@ -30,10 +30,19 @@ class SlowPeers:
         self._usual_s: Final = usual_s
         self._longest_s: Final = longest_s
         self._gaps: dict[int, _Gap] = {}
+        self._was_slow_at: dict[int, float] = {}
 
-    def record_gap(self, peer: int, gap_s: float, now: float) -> None:
-        """Record that ``peer`` has responded after a silence of ``gap_s``."""
+    def record_gap(self, peer: int, gap_s: float, now: float, *, is_vote: bool) -> None:
+        """Record that ``peer`` has responded after a silence of ``gap_s``.
+
+        A single gap between acknowledgements does not count, because a pause or a restart explains it. A slow vote
+        counts at once, because the new leader would step down before a second gap.
+        """
         if not self._usual_s / PATIENCE_GAPS < gap_s <= self._longest_s:  # a longer one was an outage
+            return
+        is_repeated = now - self._was_slow_at.get(peer, float("-inf")) < GAP_MEMORY_S
+        self._was_slow_at[peer] = now
+        if not is_vote and not is_repeated:
             return
         if 2 * gap_s >= self._recent_gap_s(peer, now):  # one short sync does not show that the disk has recovered
             self._gaps[peer] = _Gap(gap_s, now)
