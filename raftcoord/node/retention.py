@@ -115,6 +115,9 @@ class HorizonAdvancer:
         self._timers.call_after(self._bounds.retire_every_ms, self._update_target)
         if not self._replica.is_leader or self._replica.disk_hang_s:  # during a hang, the clocks are not compared
             return
+        offsets = self._clock_offsets()
+        if 2 * offsets.count(None) >= len(offsets):  # the peers are silent, for example during a slow sync
+            return
         if not self.is_clock_in_sync():
             log.warning(
                 "no majority of the clocks is within %d s of this node's, so nothing is forgotten; check the "
