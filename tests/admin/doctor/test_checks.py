@@ -247,12 +247,18 @@ def test_hanging_disk_is_reported() -> None:
 
 
 def test_slow_disks_and_repeated_elections_are_reported() -> None:
-    slow = told() | {"leader": None, "sync_s": 2.04, "recent_elections": 11}
+    slow = told() | {"leader": None, "sync_s": 2.04, "recent_elections": 3}
     rows = nodes.check_statuses({"n1": slow, "n2": slow, "n3": slow | {"sync_s": 0.02}})
     assert "election_ms" in having(rows, "node n2", "disk", "2.0 s").fix
-    assert "election_ms" in having(rows, "11 elections").fix
-    assert having(rows, "3 of 3", "have not elected one").verdict is Severity.ERROR
+    assert "election_ms" in having(rows, "3 elections").fix
+    assert "election_ms" in having(rows, "3 of 3", "have not elected one").fix
     assert not [row for row in rows if row[:2] == ("node n3", "disk")]
+
+
+def test_one_slow_disk_is_no_reason_to_raise_the_election_timeout() -> None:
+    """A longer timeout would keep a slow leader."""
+    rows = nodes.check_statuses({"n1": told("leader") | {"sync_s": 2.0}, "n2": told(), "n3": told()})
+    assert "election_ms" not in having(rows, "node n1", "disk", "2.0 s").fix
 
 
 def test_elections_of_a_rolling_restart_are_not_reported() -> None:
