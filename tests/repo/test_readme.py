@@ -72,10 +72,14 @@ def test_demo_and_blocks_run_on_sqlite_3_34(tmp_path: Path, monkeypatch: pytest.
 
 
 def check_walk(tmp_path: Path, nodes: int) -> None:
-    for code in list_blocks("python"):
+    opening, *programs = list_blocks("python")
+    (tmp_path / "opening.py").write_text(f"{opening}assert outcome.committed\n")
+    for code in programs:
         (tmp_path / code.split()[1]).write_text(code)
     script = "".join(list_blocks("sh")[1:])  # the first block runs these tests
     script = script.replace("--nodes 3", f"--nodes {nodes}").replace("&\n", f"&\n{WAIT_UNTIL_READY}")
+    assert script.count("python purchase.py") == 2
+    script = script.replace("python purchase.py", "python opening.py\npython purchase.py", 1)
     printed = run_in_bash(script, tmp_path)
 
     shown = re.findall(r"^(?:python|raftcoord lab) .*?  # (.*)$", script, re.M)
