@@ -1,8 +1,9 @@
-"""Points a release's README and pyproject.toml to its repository.
+"""Adapts a release's README and pyproject.toml to a package index.
 
     python scripts/link_release.py SOURCES ADDRESS VERSION
 
-A package index shows the README without the other files, so its links and pictures need absolute URLs.
+A package index shows the README without the other files, so its links and pictures need absolute URLs, and its
+installation command must name the package. If ADDRESS is empty, the links stay as they are.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from pathlib import Path
 from urllib.parse import urlsplit, urlunsplit
 
 LINK = re.compile(r"(!?)(\[[^\]]*\])\((?![a-z]+:|#)([^)]+)\)")
+INSTALL_FROM_CLONE = "pip install '.["
+INSTALL_FROM_INDEX = "pip install 'raftcoord["
 
 
 def web_address(repository: str) -> str:
@@ -51,8 +54,11 @@ Issues = "{address}/issues"
 
 def main(sources: Path, address: str, version: str) -> None:
     readme, project = sources / "README.md", sources / "pyproject.toml"
-    readme.write_text(with_absolute_links(readme.read_text(encoding="utf-8"), address, version), encoding="utf-8")
-    project.write_text(project.read_text(encoding="utf-8") + urls(address, version), encoding="utf-8")
+    text = readme.read_text(encoding="utf-8").replace(INSTALL_FROM_CLONE, INSTALL_FROM_INDEX)
+    if address:
+        text = with_absolute_links(text, address, version)
+        project.write_text(project.read_text(encoding="utf-8") + urls(address, version), encoding="utf-8")
+    readme.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -170,6 +170,22 @@ def test_released_readme_links_to_the_repository(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize("address", ["https://git.example/team/raftcoord", ""])
+def test_released_readme_installs_the_package_by_name(address: str, tmp_path: Path) -> None:
+    run("cp", "README.md", "pyproject.toml", tmp_path, cwd=ROOT)
+    run(sys.executable, "scripts/link_release.py", tmp_path, address, "1.2", cwd=ROOT)
+    commands = re.findall(r"pip install [^`]+", (tmp_path / "README.md").read_text(encoding="utf-8"))
+    assert commands == ["pip install 'raftcoord[fast,http]'"]
+
+
+@pytest.mark.nightly
+def test_release_script_does_not_advise_publishing_dead_links(sources: Path, tmp_path: Path) -> None:
+    run(*GIT, "clone", sources, ".", cwd=tmp_path)  # its origin is a local path
+    printed = run("bash", "-c", f"PYTHON={sys.executable} scripts/release 2>&1", cwd=tmp_path)
+    assert "RAFTCOORD_REPOSITORY" in printed
+    assert "git tag" not in printed
+
+
 @pytest.mark.parametrize(
     ("origin", "host"),
     [
