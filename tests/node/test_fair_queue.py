@@ -208,7 +208,7 @@ async def commit_all(bank: Bank, asked: list[asyncio.Future[Any]]) -> None:
     assert {State(answer[0]) for answer in await asyncio.gather(*asked)} == {State.COMMITTED}
 
 
-@pytest.mark.parametrize("threads", [1, SHARE])
+@pytest.mark.parametrize("threads", [1, 2])
 async def test_processes_that_share_a_certificate_are_not_queued(tmp_path: Path, threads: int) -> None:
     async with serving_fleet(tmp_path, 20) as (_, fleet, bank):
         asked = [each.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for each in fleet * threads]
@@ -216,10 +216,14 @@ async def test_processes_that_share_a_certificate_are_not_queued(tmp_path: Path,
         await commit_all(bank, asked)
 
 
-@pytest.mark.parametrize(("floods", "share"), [(1, SHARE), (2, 3 * SHARE)])
-async def test_flood_gains_no_share_from_idle_connections(tmp_path: Path, floods: int, share: int) -> None:
+@pytest.mark.parametrize(
+    ("connections", "open_each", "share"), [(1, 50, SHARE), (10, SHARE + 1, SHARE), (10, SHARE, 20)]
+)
+async def test_only_modestly_busy_connections_raise_the_share(
+    tmp_path: Path, connections: int, open_each: int, share: int
+) -> None:
     async with serving_fleet(tmp_path, 20) as (served, fleet, bank):
-        asked = [each.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for each in fleet[:floods] * 50]
+        asked = [each.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for each in fleet[:connections] * open_each]
         await async_until(lambda: list_tenants(served)[0].demand == len(asked))
         await async_until(lambda: len(bank.heard) == share)
         assert len(list_tenants(served)[0].waiting) == len(asked) - share
@@ -234,6 +238,21 @@ async def test_client_that_went_idle_first_is_not_held_when_it_returns_alone() -
         await second.decide(new_txid())
         await asyncio.sleep(1.0)
         assert list_tenants(served)[0].share == BOUNDS.tenant_open_max
+
+
+async def test_client_that_returns_while_another_works_is_held_at_once() -> None:
+    async with serving_one(bounds=replace(BOUNDS, tenant_active_ms=500)) as served:
+        batch, steady = await Caller.of(served), await Caller.of(served)
+        bank = await Bank("bank", prepare=SILENCE).join(served)
+        await activate_tenants(served, batch, steady)
+        for _ in range(10):
+            await asyncio.sleep(0.1)
+            await steady.decide(new_txid())
+        asked = [batch.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(50)]
+        await async_until(lambda: bank.heard)
+        await asyncio.sleep(0.2)
+        assert len(bank.heard) == SHARE
+        await commit_all(bank, asked)
 
 
 async def test_stopping_node_refuses_queued_requests() -> None:
