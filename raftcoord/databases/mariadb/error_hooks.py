@@ -48,6 +48,8 @@ def watch_methods(connection: Any, names: Sequence[str], on_error: OnError) -> I
 @contextmanager
 def watch_cursors(connection: Any, on_error: OnError) -> Iterator[None]:
     """Watch the cursors that the block opens, for a driver that reads its responses in C."""
+    while hasattr(connection, "__wrapped__"):  # a tracing proxy shares its attributes with the connection
+        connection = connection.__wrapped__
     open_cursor = connection.cursor
 
     @cache
