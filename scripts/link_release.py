@@ -14,8 +14,8 @@ from pathlib import Path
 from urllib.parse import urlsplit, urlunsplit
 
 LINK = re.compile(r"(!?)(\[[^\]]*\])\((?![a-z]+:|#)([^)]+)\)")
-INSTALL_FROM_CLONE = "pip install '.["
-INSTALL_FROM_INDEX = "pip install 'raftcoord["
+INSTALL_FROM_CLONE = "`pip install '.[fast,http]'` from the clone,"
+INSTALL_FROM_INDEX = "`pip install 'raftcoord[fast,http]'`"
 
 
 def web_address(repository: str) -> str:

@@ -176,6 +176,7 @@ def test_released_readme_installs_the_package_by_name(address: str, tmp_path: Pa
     run(sys.executable, "scripts/link_release.py", tmp_path, address, "1.2", cwd=ROOT)
     commands = re.findall(r"pip install [^`]+", (tmp_path / "README.md").read_text(encoding="utf-8"))
     assert commands == ["pip install 'raftcoord[fast,http]'"]
+    assert "from the clone" not in (tmp_path / "README.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.nightly
