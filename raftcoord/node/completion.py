@@ -105,7 +105,9 @@ class AckBatcher:
             self._proposing = False
             self._requeue(batch)
 
-    def _requeue(self, batch: Acks) -> None:
+    def _requeue(self, failed: Acks) -> None:
+        # A batch that timed out can still be applied. On slow disks, its repeats would block all later batches.
+        batch = {txid: branches for txid, branches in failed.items() if self._is_any_outstanding(txid, branches)}
         for txid, branches in self._gathered.items():
             if txid in batch:
                 batch[txid] |= branches
@@ -113,6 +115,10 @@ class AckBatcher:
                 batch[txid] = branches
         self._gathered = batch
         self._schedule_proposal(_RETRY_MS)
+
+    def _is_any_outstanding(self, txid: TxId, branches: set[str]) -> bool:
+        decision = self._replica.ledger.open_decision(txid)
+        return decision is not None and not branches.isdisjoint(decision.outstanding)
 
     def _schedule_proposal(self, delay_ms: int) -> None:
         self._timers.cancel(self._timer)

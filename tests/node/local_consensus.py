@@ -77,6 +77,8 @@ class LocalConsensus:
         self.applied_term = 0
         self.held = False
         self.behind = False
+        self.commit_s = 0.0
+        """If set, each proposal commits after this time (s), even past its deadline, as on slow disks."""
         self.is_isolated = False
         self.refusing: RaftcoordError | None = None
         self.offsets: dict[NodeName, int | None] = {}
@@ -226,8 +228,15 @@ class LocalConsensus:
             self._answers[index] = once
 
         timer = loop.call_at(deadline, late)
-        self.waiting.append((command, appended))
-        loop.call_soon(self._advance)
+        if self.commit_s:
+            loop.call_later(self.commit_s, self._commit, command, appended)
+        else:
+            self.waiting.append((command, appended))
+            loop.call_soon(self._advance)
+
+    def _commit(self, command: Command | None, appended: Callable[[int], None]) -> None:
+        appended(len(self.log.entries) + 1)
+        self.log.append(command)
 
     def _advance(self) -> None:
         if not self.held and self.log.leader is not None:
@@ -237,8 +246,7 @@ class LocalConsensus:
         """Commit the held proposals."""
         waiting, self.waiting = self.waiting, []
         for command, appended in waiting:
-            appended(len(self.log.entries) + 1)
-            self.log.append(command)
+            self._commit(command, appended)
 
     def lose(self) -> None:
         """Drop the held proposals, as if their leader had failed."""
