@@ -37,6 +37,8 @@ _SIGNING_LEFT_MS_MIN: Final = 600_000
 _STORE_EVERY_MS: Final = 60_000
 _RETRY_MS: Final = 200
 _SYNC_TIMEOUT_S: Final = 3.0
+_REFRESH_TIMEOUT_S: Final = 60.0
+"""The timeout of a refresh. No caller waits for one, and on slow disks it needs two commits of several syncs each."""
 _WAIT_MS: Final = 400
 """How long a request waits for a majority, if earlier keys can answer it. Services wait for one second."""
 
@@ -124,6 +126,8 @@ class TicketKeys:
 
         def on_synced(error: object) -> None:
             self._timers.cancel(timer)
+            if error is not None:  # on slow disks, the caller's next request would time out too
+                self._refresh(rotates=True)
             if not is_answered:
                 answer(self._build_response(is_stale=error is not None))
 
@@ -152,21 +156,24 @@ class TicketKeys:
             recent[-1] if recent else keys[0], keys, stopping=self._shutdown.has_begun, stale=is_stale
         )
 
-    def _refresh(self) -> None:
-        """Synchronize now, and then every minute until all keys have expired."""
+    def _refresh(self, *, rotates: bool = False) -> None:
+        """Synchronize now, and then every minute until all keys have expired.
+
+        With ``rotates``, the first synchronization also creates a key if one is due.
+        """
 
         def on_synced(error: object) -> None:
             self._is_refreshing = False
             self._next_refresh = self._timers.call_after(_RETRY_MS if error else _STORE_EVERY_MS, self._refresh)
 
         has_keys = self._replica.ledger.ticket_keys.keys or self._list_valid()
-        if has_keys and self._can_share and not (self._is_refreshing or self._shutdown.has_begun):
+        if (has_keys or rotates) and self._can_share and not (self._is_refreshing or self._shutdown.has_begun):
             self._is_refreshing = True
             self._timers.cancel(self._next_refresh)
-            self._start_sync(on_synced)
+            self._start_sync(on_synced, rotates=rotates, timeout_s=_REFRESH_TIMEOUT_S)
 
-    def _start_sync(self, done: OnAnswer, *, rotates: bool = False) -> None:
-        run_query(self._sync(rotates=rotates), self._replica, self._timers.time() + _SYNC_TIMEOUT_S, done)
+    def _start_sync(self, done: OnAnswer, *, rotates: bool = False, timeout_s: float = _SYNC_TIMEOUT_S) -> None:
+        run_query(self._sync(rotates=rotates), self._replica, self._timers.time() + timeout_s, done)
 
     def _sync(self, *, rotates: bool) -> Query[None]:
         """Read the ledger's keys, and store any changes. This repeats if another node has changed them first."""

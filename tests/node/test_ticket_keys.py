@@ -129,6 +129,19 @@ async def test_lagging_node_catches_up_before_it_responds() -> None:
     assert minutes_left(await asking) == minutes_left(issued)
 
 
+async def test_keys_are_created_shared_and_rotated_on_slow_disks() -> None:
+    asked, other, _ = nodes = list(map(Issuer, log_of(7).nodes))
+    for each in nodes:
+        each.replica.commit_s = 7.0
+    assert isinstance(await asked.ask(), Unavailable), "a caller does not wait for the slow commits"
+    await asyncio.sleep(30)
+    first = (await other.ask())["key"]
+    for _ in range(15):
+        await asyncio.sleep(300)
+        await asked.ask()
+    assert (await other.ask())["key"] != first
+
+
 async def test_node_without_majority_provides_its_keys_until_they_expire() -> None:
     leader, other, _ = map(Issuer, (log := log_of(7)).nodes)
     key = (await leader.ask())["key"]
