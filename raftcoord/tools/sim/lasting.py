@@ -1,7 +1,7 @@
 """Simulator settings in which slow disks, partial networks and the loss of a leader last for the rest of the run.
 
-Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.lasting:settings``. Submits must commit during
-these faults (progress_workload.py). Other faults are excluded, because they give no such promise.
+Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.lasting:settings``. Submits must commit and be
+completed during these faults (progress_workload.py). Other faults are excluded, because they give no such promise.
 """
 
 from __future__ import annotations

@@ -1,22 +1,30 @@
-"""The clients of lasting.py, and the check that their submits commit while a fault lasts."""
+"""The clients of lasting.py, and the checks that their submits commit and are completed while a fault lasts."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Mapping
 from itertools import combinations
 from typing import Final
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.tools.sim.loop import Process
 from raftcoord.tools.sim.workload import Workload
-from raftcoord.types import Payload
+from raftcoord.types import Payload, TxId
 
 SYNC_S_MAX: Final = 1.0
 """The slowest sync with which a node must be able to work (s)."""
 
 PAUSE_S_MAX: Final = 15.0
 """How long no submit may commit while the same majorities can work (virtual s). It allows for two slow elections."""
+
+OPEN_S_MAX: Final = 20.0
+"""How long a decision may stay open under one leader that commits other submits (virtual s).
+
+This also holds above SYNC_S_MAX. With syncs of 2 s, it allows for the leader's first commit, and for two batches of
+acknowledgements.
+"""
 
 _TIMEOUT_S: Final = 5.0
 """The default timeout of a submit (s)."""
@@ -29,9 +37,11 @@ class ProgressWorkload(Workload):
 
     _majorities: tuple[tuple[str, ...], ...] = ()
     _waits_since = 0.0
+    _open_since: Mapping[tuple[TxId, int], float] = {}
+    """When each open decision was first seen, keyed by its txid and the newest leader's term."""
 
     def start(self) -> None:
-        """Start the clients and the check."""
+        """Start the clients and the checks."""
         super().start()
         self._world.loop.schedule_after(_POLL_S, self._check_progress)
 
@@ -56,6 +66,22 @@ class ProgressWorkload(Workload):
 
     def _on_committed(self) -> None:
         self._waits_since = self._world.loop.now
+        self._check_completion()
+
+    def _track_open_decisions(self) -> None:
+        term = max(self._invariants.leaders, default=0)
+        keys = [(txid, term) for txid, left in self._invariants.model.outstanding.items() if left]
+        self._open_since = {key: self._open_since.get(key, self._world.loop.now) for key in keys}
+
+    def _check_completion(self) -> None:
+        self._track_open_decisions()
+        for (txid, term), since in self._open_since.items():
+            if self._world.loop.now - since > OPEN_S_MAX:
+                self._invariants.report_violation(
+                    "progress",
+                    f"{txid} has been decided and not complete for {OPEN_S_MAX:g} s, although other submits commit "
+                    f"in term {term}",
+                )
 
     def _find_majorities(self) -> tuple[tuple[str, ...], ...]:
         """Return the majorities whose nodes run, sync within SYNC_S_MAX, and all reach each other."""
@@ -71,6 +97,7 @@ class ProgressWorkload(Workload):
     def _check_progress(self) -> None:
         if self._stopped:
             return
+        self._track_open_decisions()
         now = self._world.loop.now
         majorities = self._find_majorities()
         if not majorities or majorities != self._majorities:

@@ -1,4 +1,4 @@
-"""Submits commit while disks stay slow and networks stay partial."""
+"""Submits commit and are completed while disks stay slow and networks stay partial."""
 
 from __future__ import annotations
 
@@ -35,6 +35,13 @@ def test_submits_commit_without_repeated_elections(plan: list[Fault]) -> None:
     assert report.violation is None
     assert report.states["leaders elected"] <= 4
     assert report.outcomes["submit COMMITTED"] >= sum(report.outcomes.values()) - 2 * SETTINGS.clients
+
+
+@pytest.mark.parametrize("seed", [2, 5, 7])
+def test_new_leader_completes_inherited_decisions_on_very_slow_disks(seed: int) -> None:
+    end = lasting.settings.duration_s
+    plan = [Fault(2.0, end, "slow-syncs", NODES, 2.0), Fault(8.0, end, "leader-outage")]
+    assert Simulation(seed, lasting.settings, plan=plan).run().violation is None
 
 
 @pytest.mark.parametrize(("seed", "nodes"), [(1, 3), (13, 3), (20, 3), (25, 5)])
