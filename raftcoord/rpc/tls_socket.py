@@ -20,7 +20,8 @@ from typing import Final
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.errors import NotTrusted
-from raftcoord.tls.session import CLOSED_IN_HANDSHAKE, TlsSession
+from raftcoord.rpc.tls_transport import make_handshake_error
+from raftcoord.tls.session import TlsSession
 
 _CHUNK_BYTES: Final = 256 << 10
 
@@ -55,14 +56,14 @@ class TlsSocket:
                 sock.settimeout(max(0.001, until - monotonic()))
                 self._advance_handshake()
         except ConnectionError:
-            raise NotTrusted(CLOSED_IN_HANDSHAKE) from None
+            raise make_handshake_error(session) from None
 
     def _advance_handshake(self) -> None:
         """Send the next part of the handshake, and process the response."""
         self._sock.sendall(self._session.take_output())
         received = self._sock.recv(_CHUNK_BYTES)
         if not received:
-            raise NotTrusted(CLOSED_IN_HANDSHAKE)
+            raise make_handshake_error(self._session)
         try:
             self._session.receive(received)
         finally:

@@ -210,6 +210,40 @@ async def test_tls_plaintext_mismatch_fails_fast(keys: Keys, caplog: pytest.LogC
             await asyncio.to_thread(dialed_by_a_thread, served.node.client_port, right)
 
 
+async def test_dialer_that_leaves_its_handshake_is_not_suspected_of_plain_text(
+    keys: Keys, caplog: pytest.LogCaptureFixture
+) -> None:
+    session = Keyring(keys.of("client:a")).dial("n1")
+    session.start_handshake()
+    async with serving(Log("n1"), certificates=keys.directory) as (served,):
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.node.client_port)
+        writer.write(session.take_output())
+        assert await reader.read(1)
+        writer.write_eof()
+        await reader.read()
+        writer.close()
+    assert "did not finish the TLS handshake" in caplog.text
+    assert "speak TLS" not in caplog.text
+
+
+async def test_node_that_leaves_its_handshake_is_not_suspected_of_plain_text(keys: Keys) -> None:
+    async def answer_in_part(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        session = Keyring(keys.of("node:n1")).accept()
+        while not session.has_pending_output:
+            session.receive(await reader.read(1 << 16))
+        writer.write(session.take_output()[:100])
+        writer.close()
+
+    right = Keyring(keys.of("client:a"))
+    async with await asyncio.start_server(answer_in_part, "127.0.0.1", 0) as listener:
+        port = listener.sockets[0].getsockname()[1]
+        given: dict[str, Any] = {"role": "client", "details": {}, "max_frame_bytes": 1 << 16, "label": "test"}
+        with pytest.raises(NotTrusted, match="did not finish the TLS handshake"):
+            await connect("127.0.0.1", port, End(), timeout=5, tls=right.dialer("n1"), **given)
+        with pytest.raises(NotTrusted, match="did not finish the TLS handshake"):
+            await asyncio.to_thread(dialed_by_a_thread, port, right)
+
+
 async def test_tls_1_2_and_older_are_refused(keys: Keys, caplog: pytest.LogCaptureFixture) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
