@@ -2,8 +2,8 @@
 
     .venv/bin/python scripts/fleet.py --instances 2000 --clients 6000 --tls
 
-The instances keep their branches in memory, and the clients take turns to submit at a fixed total rate. A few host
-processes run all of them, so that one machine is enough. One client in ten is synchronous.
+The instances keep their branches as empty files, and the clients take turns to submit at a fixed total rate. Several
+host processes run all of them, so that one machine is enough. One client in ten is synchronous.
 
 To measure another commit, put its source on PYTHONPATH. The CPU and memory figures need Linux.
 """
@@ -47,6 +47,8 @@ from raftcoord.types import Payload, TxId, Vote
 T = TypeVar("T")
 
 PARTICIPANTS = ("stock", "payments")
+INSTANCES_PER_HOST = 250
+"""With more, a process needs so long for the handshakes with a restarted node that it misses its own timeouts."""
 CLIENTS_PER_HOST = 3_000
 """A client has up to three sockets, and a process can often open only 20,000."""
 STARTED_TOGETHER = 20
@@ -54,10 +56,10 @@ SYNCHRONOUS_EVERY = 10
 WAIT_S = 120.0
 
 
-class MemoryParticipant(Participant):
-    """Always votes yes. The instances of a name share the set ``store``."""
+class FileParticipant(Participant):
+    """Always votes yes. The instances of a name share the directory ``store``, which has a file for each branch."""
 
-    def __init__(self, store: set[TxId]) -> None:
+    def __init__(self, store: Path) -> None:
         self._store = store
 
     def identity(self) -> str:
@@ -67,17 +69,17 @@ class MemoryParticipant(Participant):
         """Do nothing, because the store ends with the cluster."""
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        self._store.add(txid)
+        (self._store / txid.hex()).touch()
         return Vote.yes()
 
     def commit(self, txid: TxId) -> None:
-        self._store.discard(txid)
+        (self._store / txid.hex()).unlink(missing_ok=True)
 
     def abort(self, txid: TxId) -> None:
-        self._store.discard(txid)
+        (self._store / txid.hex()).unlink(missing_ok=True)
 
     def prepared(self) -> Collection[TxId]:
-        return list(self._store)
+        return [TxId(bytes.fromhex(file.name)) for file in self._store.iterdir()]
 
 
 class Load(NamedTuple):
@@ -105,15 +107,15 @@ class Host:
         self._is_loading = False
         self._loading: asyncio.Task[None] | None = None
 
-    async def start_instances(self, count: int) -> None:
+    async def start_instances(self, names: list[str], stores: Path) -> None:
+        """Start an instance for each of ``names``."""
         addresses = [node.client for node in self._config.nodes]
-        stores: dict[str, set[TxId]] = {name: set() for name in PARTICIPANTS}
         keyrings = {
             name: self._config.tls and Keyring(self._config.tls / f"participant.{name}.pem") for name in PARTICIPANTS
         }
         executor = ThreadPoolExecutor(1)
-        for name in itertools.islice(itertools.cycle(PARTICIPANTS), count):
-            participant = MemoryParticipant(stores[name])
+        for name in names:
+            participant = FileParticipant(stores / name)
             worker = Worker(participant, name, addresses, Env.real(), executor=executor, keyring=keyrings[name])
             self._workers[worker] = asyncio.create_task(worker.run())
             if len(self._workers) % STARTED_TOGETHER == 0:
@@ -239,7 +241,9 @@ def write_config(directory: Path, instances: int, clients: int, tls: bool) -> Co
 class Fleet:
     """A running cluster with its host processes."""
 
-    def __init__(self, config: Config, stack: ExitStack, instances: int, clients: int, rate_per_s: float) -> None:
+    def __init__(self, config: Config, stack: ExitStack, rate_per_s: float) -> None:
+        self._config = config
+        self._stack = stack
         self._rate_per_s = rate_per_s
         self._peak_bytes = 0
         self._cluster = LocalCluster(config, throwaway=True)
@@ -247,16 +251,28 @@ class Fleet:
         self._cluster.start_all()
         credentials = config.tls and config.tls / "operator.bench.pem"
         self._operator = stack.enter_context(Client.from_config(config, credentials=credentials))
-        self._services = HostProcess(config)
-        stack.callback(self._services.kill)
-        self._services.begin(Host.start_instances, instances).result()
-        self._services.begin(Host.wait_for_instances).result()
+        self._services: list[HostProcess] = []
         self._callers: list[HostProcess] = []
-        for first in range(0, clients, CLIENTS_PER_HOST):
-            host = HostProcess(config)
-            stack.callback(host.kill)
-            host.begin(Host.start_clients, min(CLIENTS_PER_HOST, clients - first)).result()
+
+    def start_instances(self, count: int, per_host: int, stores: Path) -> None:
+        for name in PARTICIPANTS:
+            (stores / name).mkdir(parents=True)
+        names = list(itertools.islice(itertools.cycle(PARTICIPANTS), count))
+        for first in range(0, count, per_host):
+            host = self._start_host()
+            host.begin(Host.start_instances, names[first : first + per_host], stores).result()
+            self._services.append(host)
+        self._wait_for_instances()
+
+    def start_clients(self, count: int) -> None:
+        for first in range(0, count, CLIENTS_PER_HOST):
+            host = self._start_host()
+            host.begin(Host.start_clients, min(CLIENTS_PER_HOST, count - first)).result()
             self._callers.append(host)
+
+    @property
+    def instance_hosts(self) -> int:
+        return len(self._services)
 
     def measure_cpu(self, seconds: float) -> dict[str, object]:
         meter = CpuMeter({NODES: node_pids(self._cluster).values()})
@@ -306,8 +322,17 @@ class Fleet:
         """Start a node, and return the seconds from its readiness until all instances are connected to it."""
         self._cluster.start(name)
         began = time.monotonic()
-        self._services.begin(Host.wait_for_instances).result()
+        self._wait_for_instances()
         return time.monotonic() - began
+
+    def _start_host(self) -> HostProcess:
+        host = HostProcess(self._config)
+        self._stack.callback(host.kill)
+        return host
+
+    def _wait_for_instances(self) -> None:
+        for waiting in [host.begin(Host.wait_for_instances) for host in self._services]:
+            waiting.result()
 
     @contextmanager
     def _under_load(self) -> Iterator[Load]:
@@ -335,18 +360,24 @@ class Fleet:
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--instances", type=click.IntRange(2, 6_000), default=20, help="Instances of two participants in all.")
+@click.option(
+    "--instances-per-host", type=click.IntRange(1), default=INSTANCES_PER_HOST, help="Instances in each host process."
+)
 @click.option("--clients", type=click.IntRange(1, 15_000), default=60, help="Clients in all.")
 @click.option("--tls", is_flag=True, help="Use TLS. All clients share one certificate.")
 @click.option("--rate", type=click.IntRange(1, 5_000), default=100, help="Submits per second.")
 @click.option("--seconds", type=click.FloatRange(1, 600), default=10, help="Duration of each measurement.")
-def main(instances: int, clients: int, tls: bool, rate: int, seconds: float) -> None:
+def main(instances: int, instances_per_host: int, clients: int, tls: bool, rate: int, seconds: float) -> None:
     for name in [name for name in os.environ if name.startswith("RAFTCOORD_")]:
         del os.environ[name]  # it could select other credentials
     results: dict[str, object] = {"instances": instances, "clients": clients, "tls": tls}
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         try:
             click.echo("starting the fleet", err=True)
-            fleet = Fleet(write_config(Path(directory), instances, clients, tls), stack, instances, clients, rate)
+            fleet = Fleet(write_config(Path(directory), instances, clients, tls), stack, rate)
+            fleet.start_instances(instances, instances_per_host, Path(directory) / "stores")
+            fleet.start_clients(clients)
+            results["instance_hosts"] = fleet.instance_hosts
             click.echo("measuring the CPU time", err=True)
             results |= fleet.measure_cpu(seconds)
             click.echo("killing the leader", err=True)

@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 @pytest.mark.cluster
 @pytest.mark.skipif(sys.platform != "linux", reason="the script reads the CPU time of other processes")
 def test_small_fleet_commits_through_a_rolling_restart() -> None:
-    options = ["--instances=4", "--clients=10", "--rate=20", "--seconds=2", "--tls"]
+    options = ["--instances=5", "--instances-per-host=3", "--clients=10", "--rate=20", "--seconds=2", "--tls"]
     ended = subprocess.run(
         [sys.executable, ROOT / "scripts" / "fleet.py", *options],
         capture_output=True,
@@ -24,6 +24,7 @@ def test_small_fleet_commits_through_a_rolling_restart() -> None:
     )
     assert ended.returncode == 0, ended.stderr
     results = json.loads(ended.stdout)
+    assert results["instance_hosts"] == 2
     assert results["node_cpu_ms_per_transaction"] > 0
     assert results["elections_after_kill"] >= 1
     assert results["committed_during_restarts"] > 0
