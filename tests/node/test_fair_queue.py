@@ -230,6 +230,36 @@ async def test_only_modestly_busy_connections_raise_the_share(
         await commit_all(bank, asked)
 
 
+async def test_first_burst_is_held_at_once_while_another_client_works() -> None:
+    async with serving_one(bounds=BOUNDS) as served:
+        steady, batch = await Caller.of(served), await Caller.of(served)
+        bank = await Bank("bank", prepare=SILENCE).join(served)
+        await steady.decide(new_txid())
+        asked = [batch.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(50)]
+        await async_until(lambda: len(list_tenants(served)[1].waiting) == len(asked) - SHARE)
+        await commit_all(bank, asked)
+
+
+@pytest.mark.parametrize("method", ["submit", "saga", "call"])
+async def test_fleet_queues_only_what_its_participant_answers_in_time_for_others(tmp_path: Path, method: str) -> None:
+    """The bank answers nothing, so the fleet's connections give it no share."""
+    async with serving_fleet(tmp_path, 20) as (served, fleet, bank):
+        certificate = Authority.load(tmp_path, "test").issue(Principal.parse("client:shop"))
+        shop = Caller(await open_as(served, certificate))
+        arguments = {
+            "submit": ({"bank": 1}, PATIENT_MS, "decided"),
+            "saga": ({"bank": 1}, PATIENT_MS, "decided"),
+            "call": ("bank", 1, PATIENT_MS, PATIENT_MS),
+        }
+        other = shop.begin(method, new_txid(), *arguments[method])
+        await async_until(lambda: bank.heard)
+        asked = [each.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for each in fleet]
+        await async_until(lambda: list_tenants(served)[0].least_share == 2 * len(fleet))
+        assert len(list_tenants(served)[0].waiting) == len(fleet) - SHARE
+        await commit_all(bank, asked)
+        await other
+
+
 async def test_client_that_went_idle_first_is_not_held_when_it_returns_alone() -> None:
     async with serving_one(bounds=replace(BOUNDS, tenant_active_ms=500)) as served:
         first, second = await Caller.of(served), await Caller.of(served)

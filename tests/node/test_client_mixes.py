@@ -1,0 +1,39 @@
+"""Small clients commit, and fleets keep their rate, among other clients. See ``tests/node/mixes``."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.node.mixes.generator import Mix, Program, Service, generate
+from tests.node.mixes.rules import find_faults
+from tests.node.mixes.world import run
+
+SERVICES = {"stock": Service(1, 0.0025), "mail": Service(8, 0.002), "payment": Service(10_000, 0.4)}
+STOCK = (("stock",),)
+SHOP = Program("small", 1, STOCK, timeout_s=1.0, begins_s=0.0, rate=10)
+JOB = Program("job", 500, STOCK, timeout_s=30.0, begins_s=1.01, callers=1_500)
+FLEET = Program("fleet", 300, (("payment", "mail"),), timeout_s=5.0, begins_s=1.0, callers=300)
+
+EXAMPLES = {
+    "first burst": [SHOP, JOB._replace(connections=48)],
+    "job with hundreds of connections": [SHOP, JOB._replace(has_run_before=True)],
+    "job that mostly uses a fast participant": [SHOP, JOB._replace(orders=(*STOCK, ("mail",), ("mail",)))],
+    "fleet that waits for another participant": [SHOP._replace(orders=(("mail",),), timeout_s=0.3), FLEET],
+}
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_example_keeps_the_rules(name: str) -> None:
+    mix = Mix(SERVICES, EXAMPLES[name])
+    assert list(find_faults(mix, run(mix))) == []
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [range(10), *(pytest.param(range(n, n + 50), marks=pytest.mark.nightly) for n in range(10, 310, 50))],
+    ids=str,
+)
+def test_generated_mixes_keep_the_rules(seeds: range) -> None:
+    for seed in seeds:
+        mix = generate(seed)
+        assert list(find_faults(mix, run(mix))) == [], f"python -m tests.node.mixes --seed {seed} --count 1"
