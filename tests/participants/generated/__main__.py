@@ -1,48 +1,66 @@
-"""``python -m tests.participants.generated DATABASE`` judges many programs, and prints those that break a rule."""
+"""``python -m tests.participants.generated [ROW]...`` judges many programs, and prints those that break a rule."""
 
 from __future__ import annotations
 
-import logging
 import sys
-import warnings
-from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
+from fnmatch import fnmatchcase
+from functools import cache
 from tempfile import TemporaryDirectory
 
 import click
 
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.participants.generated.actions import Database
-from tests.participants.generated.judge import LISTED_DIFFERENCE, SETUPS, judge
-from tests.participants.generated.programs import generate
+from tests.databases.banks import new_database
+from tests.participants.generated.drivers import ROWS, Row
+
+
+def select_rows(patterns: tuple[str, ...]) -> list[Row]:
+    rows = []
+    for pattern in patterns or ("*",):
+        found = [row for name, row in ROWS.items() if fnmatchcase(name, pattern)]
+        if not found:
+            raise click.UsageError(f"no row matches {pattern!r}; --list prints their names")
+        rows += found
+    return rows
 
 
 @click.command()
-@click.argument("kind", type=click.Choice(("sqlite", "postgresql", "mariadb", "mysql")))
+@click.argument("patterns", metavar="[ROW]...", nargs=-1)
 @click.option("--seed", default=0, show_default=True, help="The first program's seed. It also selects the setup.")
-@click.option("--count", default=2_000, show_default=True, help="The number of programs.")
-def main(kind: str, seed: int, count: int) -> None:
-    """Judge generated participants on a temporary database."""
-    logging.disable()  # the programs fail on purpose
-    warnings.filterwarnings("ignore", "Previous unbuffered result")
-    sys.unraisablehook = lambda _: None  # PyMySQL tries to finish an unread result on a closed connection
-    broken = Counter[str]()
+@click.option("--count", default=200, show_default=True, help="The number of programs for each row.")
+@click.option("--list", "only_lists", is_flag=True, help="Print the names of the rows, and run nothing.")
+def main(patterns: tuple[str, ...], seed: int, count: int, only_lists: bool) -> None:
+    """Judge generated participants on temporary databases.
+
+    ROW is a name in the table of drivers, or a pattern such as 'mariadb/*'. The default is all rows.
+    """
+    rows = select_rows(patterns)
+    if only_lists:
+        print(*(row.name for row in rows), sep="\n")
+        return
+    failed = []
     with ExitStack() as stack:
-        if kind == "sqlite":
-            url = f"sqlite:///{stack.enter_context(TemporaryDirectory())}/generated.db?mode=rwc"
-        else:
+
+        @cache
+        def start_server(kind: str) -> DatabaseServer:
             server = DatabaseServer(kind)
             stack.callback(server.stop)
             server.start()
-            url = server.create_database("generated_programs")
-        database = stack.enter_context(closing(Database(kind, url)))
-        for program in map(generate, range(seed, seed + count)):
-            setup = SETUPS[program.seed % len(SETUPS)]
-            if findings := judge(database, program, setup):
-                broken[findings[0].rule] += 1
-                print(f"seed {program.seed} ({setup.describe()}): {findings[0].detail}\n{program.describe()}")
-    print(f"{kind}: {broken.total()} of {count} programs broke a rule", dict(broken) or "")
-    sys.exit(bool(broken.keys() - {LISTED_DIFFERENCE}))
+            return server
+
+        for row in rows:
+            if missing := row.find_missing():
+                print(f"{row.name}: NOT TESTED: {missing}", flush=True)
+                continue
+            if row.database == "sqlite":
+                url = f"sqlite:///{stack.enter_context(TemporaryDirectory())}/generated.db?mode=rwc"
+            else:
+                url = start_server(row.database).create_database(new_database())
+            if not row.run(url, seed, count):
+                failed.append(row.name)
+    if failed:
+        sys.exit(f"these rows have failed: {', '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -79,7 +79,7 @@ class Database:
             if isinstance(each, Savepoint):
                 with self._savepoint(connection, depth, is_kept=each.is_kept):
                     self.perform(connection, each.actions, call, depth + 1)
-                call.has_committed |= self.kind == "sqlite" and not self._get_driver(connection).in_transaction
+                call.has_committed |= self.kind == "sqlite" and not self.get_driver(connection).in_transaction
             elif call.has_faults or each not in FAULTS:
                 self._perform_action(connection, each, call)
 
@@ -88,7 +88,7 @@ class Database:
     def _run(self, connection: Any, sql: str) -> list[Any]:
         return run(connection, sql)
 
-    def _get_driver(self, connection: Any) -> Any:
+    def get_driver(self, connection: Any) -> Any:
         return connection
 
     @contextmanager
@@ -100,7 +100,10 @@ class Database:
         run(connection, f"RELEASE SAVEPOINT own{depth}")
 
     def _reconnect(self, connection: Any) -> None:
-        connection.connect()  # as ping(reconnect=True) does
+        if isinstance(connection, pymysql.Connection):
+            connection.connect()  # as ping(reconnect=True) does
+        elif hasattr(connection, "reconnect"):  # mysqlclient has only the automatic reconnect, which is not supported
+            connection.reconnect()
 
     # -- the actions
 
@@ -113,7 +116,7 @@ class Database:
                 ((count,),) = self._run(connection, sql) if action is Action.READ else run(self.observer, sql)
                 call.seen.append((action, count))
             case Action.LEAVE_CURSOR:
-                self._leave_cursor(self._get_driver(connection))
+                self._leave_cursor(self.get_driver(connection))
             case Action.VIOLATION:
                 self._catch(connection, "INSERT INTO locks VALUES (0, 0)")
             case Action.LOCK_TIMEOUT:
@@ -129,8 +132,13 @@ class Database:
                 raise ValueError("failed")
 
     def _leave_cursor(self, connection: Any) -> None:
-        is_pymysql = isinstance(connection, pymysql.Connection)
-        cursor = connection.cursor(pymysql.cursors.SSCursor) if is_pymysql else connection.cursor()
+        """Only PyMySQL streams the rows, because MariaDB's other drivers would refuse the next statement."""
+        if isinstance(connection, pymysql.Connection):
+            cursor = connection.cursor(pymysql.cursors.SSCursor)
+        elif hasattr(connection, "unread_result"):  # mysql-connector
+            cursor = connection.cursor(buffered=True)
+        else:
+            cursor = connection.cursor()
         self._unread_cursors.append(cursor)
         cursor.execute("SELECT id FROM locks")
         cursor.fetchone()

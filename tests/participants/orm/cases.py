@@ -53,6 +53,7 @@ def tables() -> Iterator[OrmDatabase]:
     if KIND == "sqlite":
         Path(urlsplit(URL).path[1:]).touch()
     with closing(OrmDatabase(KIND, URL)) as made:
+        made.connect_through(service)
         run(made.observer, "CREATE TABLE items (id INTEGER PRIMARY KEY, amount INTEGER)")
         yield made
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from tests.participants.generated.actions import Database
-from tests.participants.orm.services import DjangoService, get_service
+from tests.participants.orm.services import DjangoService
 
 
 class _RollBack(Exception):
@@ -15,15 +15,15 @@ class _RollBack(Exception):
 
 
 class OrmDatabase(Database):
-    def __init__(self, kind: str, url: str) -> None:
-        super().__init__(kind, url)
-        self._service = get_service()
-        self.target = self._service.make_adapter(url)
+    def connect_through(self, service: Any) -> None:
+        """Make the participants use this service's ORM."""
+        self._service = service
+        self.target = service.make_adapter(self.url)
 
     def _run(self, connection: Any, sql: str) -> list[Any]:
         return self._service.run(connection, sql)
 
-    def _get_driver(self, connection: Any) -> Any:
+    def get_driver(self, connection: Any) -> Any:
         if isinstance(self._service, DjangoService):
             return connection.connection
         return connection.connection().connection.dbapi_connection

@@ -20,6 +20,16 @@ SETUP = "RAFTCOORD_TEST_ORM"
 POOLER_PORT = "RAFTCOORD_TEST_POOLER_PORT"
 """The environment variable with the port through which the ORM connects, in the variant "pooler"."""
 
+_SQLALCHEMY_DRIVERS = {
+    "psycopg2": "postgresql+psycopg2",
+    "pg8000": "postgresql+pg8000",
+    "mysqlclient": "mysql+mysqldb",
+    "mariadb": "mysql+mariadbconnector",
+    "mysql-connector": "mysql+mysqlconnector",
+    "mysql-connector-pure": "mysql+mysqlconnector",
+}
+"""The variants that select another driver than psycopg or PyMySQL."""
+
 
 class DjangoService:
     def __init__(self, url: str, variant: str) -> None:
@@ -27,7 +37,8 @@ class DjangoService:
         import pymysql
         from django.conf import settings
 
-        pymysql.install_as_MySQLdb()
+        if variant != "mysqlclient":
+            pymysql.install_as_MySQLdb()
         if variant == "psycopg2":
             sys.modules["psycopg"] = None  # type: ignore[assignment]
         self._variant = variant
@@ -52,9 +63,12 @@ class DjangoService:
         options = {
             "pool": {"pool": {"min_size": 1, "max_size": 4, "timeout": 10}},
             "repeatable read": {"isolation_level": 3 if engine == "postgresql" else "repeatable read"},
+            "mysql-connector": {"use_pure": False},
+            "mysql-connector-pure": {"use_pure": True},
         }
+        is_connector = self._variant.startswith("mysql-connector")
         return {
-            "ENGINE": f"django.db.backends.{engine}",
+            "ENGINE": "mysql.connector.django" if is_connector else f"django.db.backends.{engine}",
             "NAME": parts.path[1:],
             "USER": parts.username or "",
             "HOST": parts.hostname or "",
@@ -137,11 +151,13 @@ class SqlAlchemyService:
         from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 
         scheme, _, rest = url.partition(":")
-        postgresql = "postgresql+psycopg2" if self._variant == "psycopg2" else "postgresql+psycopg"
-        driver = {"postgresql": postgresql, "sqlite": "sqlite"}.get(scheme, "mysql+pymysql")
+        default = {"postgresql": "postgresql+psycopg", "sqlite": "sqlite"}.get(scheme, "mysql+pymysql")
+        driver = _SQLALCHEMY_DRIVERS.get(self._variant, default)
         options: dict[str, Any] = {"isolation_level": "REPEATABLE READ"} if self._variant == "repeatable read" else {}
         if self._variant == "pooler":
             options = {"connect_args": {"port": os.environ[POOLER_PORT], "prepare_threshold": None}}
+        elif self._variant.startswith("mysql-connector"):
+            options = {"connect_args": {"use_pure": self._variant == "mysql-connector-pure"}}
         self.engine = self._sa.create_engine(f"{driver}:{rest}", **options)
         if scheme == "sqlite":  # SQLAlchemy's recipe, without which a plain savepoint can commit
             self._sa.event.listen(self.engine, "connect", lambda driver, _: setattr(driver, "isolation_level", None))
