@@ -1,4 +1,4 @@
-"""Reports a connection's errors to raftcoord before the user's code can catch them.
+"""Reports a connection's errors and reconnections to raftcoord before the user's code continues.
 
 Each function is a context manager. ``on_error`` receives the driver's exception, which is then raised unchanged.
 """
@@ -42,6 +42,19 @@ def _override(connection: Any, methods: dict[str, Callable[..., Any]]) -> Iterat
 def watch_methods(connection: Any, names: Sequence[str], on_error: OnError) -> Iterator[None]:
     """Watch the methods through which a driver that is written in Python reads every response."""
     with _override(connection, {name: _wrap(getattr(connection, name), on_error) for name in names}):
+        yield
+
+
+@contextmanager
+def watch_reconnects(connection: Any, on_reconnect: Callable[[], object]) -> Iterator[None]:
+    """Call ``on_reconnect`` after each successful call of the connection's ``reconnect``."""
+    open_again = connection.reconnect
+
+    def reconnect() -> None:
+        open_again()
+        on_reconnect()
+
+    with _override(connection, {"reconnect": reconnect}):
         yield
 
 
