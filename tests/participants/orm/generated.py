@@ -18,7 +18,7 @@ class OrmDatabase(Database):
     def connect_through(self, service: Any) -> None:
         """Make the participants use this service's ORM."""
         self._service = service
-        self.target = service.make_adapter(self.url)
+        self.target = service.make_adapter(self.url.removesuffix("?mode=rwc"))  # the file exists by now
 
     def _run(self, connection: Any, sql: str) -> list[Any]:
         return self._service.run(connection, sql)
