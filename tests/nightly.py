@@ -38,6 +38,7 @@ INJECTED: Final = "planted or injected or test_broken_nodes"
 """Names of the tests that inject a bug, for pytest -k."""
 
 DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations", "tests/differential")
+TRACED_DRIVERS: Final = ("sqlite3", "psycopg", "psycopg2", "pymysql", "mysqlclient", "mysql")
 
 SILENCE: Final = "tests/networks/silence"
 STORIES: Final = "tests.steps.generated"
@@ -267,11 +268,11 @@ def fetch_kafka(night: Night) -> Path:
     return jars
 
 
-def install_drivers(night: Night) -> str:
-    """Install the drivers that the default environment lacks, for PYTHONPATH."""
+def install_drivers(night: Night, *more: str) -> str:
+    """Install the drivers that the default environment lacks, and the packages ``more``, for PYTHONPATH."""
     compiled = ("mysqlclient", "mariadb") if shutil.which("mariadb_config") else ()
     # The C extension of its later releases needs a newer OpenSSL than Debian 12 has.
-    return night.with_packages("mysql-connector-python==9.2.0", *compiled)
+    return night.with_packages("mysql-connector-python==9.2.0", *compiled, *more)
 
 
 def cases(night: Night) -> None:
@@ -294,6 +295,9 @@ def databases(night: Night) -> None:
     """Transactions over databases hold at every point, with every driver; SQLAlchemy's own tests pass."""
     chosen = ("-k", f"not ({INJECTED})", "--ignore-glob=*/test_broker_*", *DATABASES)
     night.tests("tests", "-m", "nightly", *chosen, PYTHONPATH=install_drivers(night))
+    tracers = [f"opentelemetry-instrumentation-{name}" for name in TRACED_DRIVERS]
+    traced = install_drivers(night, "opentelemetry-sdk", *tracers)  # separately, because they can break FastAPI
+    night.tests("tests", "-m", "nightly", "tests/participants/test_generated_programs.py", PYTHONPATH=traced)
     night.drill("databases-transfers", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-shop", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-crash-matrix")
