@@ -19,6 +19,7 @@ EXAMPLES = {
     "job with hundreds of connections": [SHOP, JOB._replace(has_run_before=True)],
     "job that mostly uses a fast participant": [SHOP, JOB._replace(orders=(*STOCK, ("mail",), ("mail",)))],
     "fleet that waits for another participant": [SHOP._replace(orders=(("mail",),), timeout_s=0.3), FLEET],
+    "one short timeout": [SHOP._replace(orders=(("payment",),), timeout_s=5.0, first_timeout_s=0.02), FLEET],
 }
 
 
@@ -26,6 +27,13 @@ EXAMPLES = {
 def test_example_keeps_the_rules(name: str) -> None:
     mix = Mix(SERVICES, EXAMPLES[name])
     assert list(find_faults(mix, run(mix))) == []
+
+
+def test_fleet_keeps_its_rate_while_a_participant_that_it_rarely_uses_hangs() -> None:
+    shop = SHOP._replace(orders=(("mail",),), timeout_s=0.2, rate=50)
+    fleet = FLEET._replace(orders=(*[("payment",)] * 300, ("mail",)))
+    _, result = run(Mix(SERVICES | {"mail": Service(1, 60.0)}, [shop, fleet]))
+    assert result.rate > 0.9 * fleet.callers / SERVICES["payment"].work_s
 
 
 @pytest.mark.parametrize(

@@ -230,14 +230,18 @@ async def test_only_modestly_busy_connections_raise_the_share(
         await commit_all(bank, asked)
 
 
-async def test_first_burst_is_held_at_once_while_another_client_works() -> None:
+@pytest.mark.parametrize(("other_uses", "started"), [("bank", SHARE), ("mail", 50)])
+async def test_first_burst_is_held_at_once_only_at_a_shared_participant(other_uses: str, started: int) -> None:
     async with serving_one(bounds=BOUNDS) as served:
         steady, batch = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
-        await steady.decide(new_txid())
+        await Bank("mail").join(served)
+        other = steady.submit(new_txid(), other_uses, timeout_ms=PATIENT_MS)
+        await async_until(lambda: list_tenants(served)[0].uses)
         asked = [batch.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(50)]
-        await async_until(lambda: len(list_tenants(served)[1].waiting) == len(asked) - SHARE)
-        await commit_all(bank, asked)
+        await async_until(lambda: list_tenants(served)[1].demand == len(asked))
+        assert list_tenants(served)[1].in_progress == started
+        await commit_all(bank, [other, *asked])
 
 
 @pytest.mark.parametrize("method", ["submit", "saga", "call"])

@@ -35,6 +35,8 @@ class Program(NamedTuple):
     rate: float = 0.0
     callers: int = 0
     has_run_before: bool = False
+    first_timeout_s: float = 0.0
+    """If set, a small client begins with one more submit, which has this timeout."""
 
     @property
     def participants(self) -> set[str]:

@@ -118,6 +118,9 @@ class _World:
             self._submit(program._replace(callers=0), connections[0], Result())
         begins_s = BEGIN_S + program.begins_s
         turns = cycle(connections)
+        if program.first_timeout_s:
+            hurried = program._replace(timeout_s=program.first_timeout_s)
+            self._loop.call_at(begins_s, self._submit, hurried, connections[0], Result())
         for _ in range(program.callers):
             self._loop.call_at(begins_s + self._rng.uniform(0, 0.03), self._submit, program, next(turns), result)
         for count in range(int(program.rate * (END_S - begins_s))):
