@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftcoord._internal.env import wall_ms
+from raftcoord.errors import StorageError
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.participants.steps import DatabaseStep
@@ -19,6 +20,7 @@ from tests.databases.banks import new_database
 from tests.participants.generated.actions import Database, run
 from tests.participants.orm.generated import OrmDatabase
 from tests.participants.orm.services import SqlAlchemyService
+from tests.support.standby import query
 
 FUNCTIONS = ("reserve", "confirm", "cancel", "do", "undo")
 WRITE = "INSERT INTO effects VALUES (1, 'sale')"
@@ -129,4 +131,28 @@ def test_ddl_through_an_orm_is_reported(database: OrmDatabase, caplog: pytest.Lo
 
     serve(database, "confirm", confirm)
     assert run(database.observer, "SELECT * FROM effects") == []
+    assert len(find_reports(caplog)) == 1
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_commit_before_an_outage_is_reported_afterwards(
+    database: Database, postgresql: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    [(name,)] = run(database.observer, "SELECT current_database()")
+
+    class Shop(DatabaseParticipant):
+        def reserve(self, connection: Any, payload: Any) -> None: ...
+        def cancel(self, connection: Any, payload: Any) -> None: ...
+
+        def confirm(self, connection: Any, payload: Any) -> None:
+            connection.commit()
+            query(postgresql, f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+            run(connection, "SELECT pg_terminate_backend(pg_backend_pid())")
+
+    with closing(Shop("shop", database.url)) as shop:
+        shop.prepare(txid := TxId.new(), 1)
+        with pytest.raises(StorageError):
+            shop.commit(txid)
+        query(postgresql, f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+        shop.commit(txid)
     assert len(find_reports(caplog)) == 1
