@@ -181,6 +181,9 @@ class ClusterPart(Participant):
         """Return the reason why the shared state is unavailable, or ""."""
         return self._whole.state_trouble()
 
+    def _count_losses(self) -> int:
+        return self._whole._count_losses()
+
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         """Store the callback ``on_reply``, and return whether the participant has its own threads.
 

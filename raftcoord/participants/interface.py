@@ -218,6 +218,10 @@ class Participant(abc.ABC):
         """The log for failed commits and aborts, which are retried without a limit."""
         return RateLimitedLogger(_log, lambda: monotonic() / _TRACEBACK_INTERVAL_S)
 
+    def _count_losses(self) -> int:
+        """Return how often this instance has found that its store has lost commits."""
+        return 0
+
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         """Register ``on_reply``, and return whether the participant runs requests in its own threads.
 
