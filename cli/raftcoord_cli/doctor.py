@@ -93,7 +93,7 @@ def doctor(audit: bool, strict: bool, sources: dict[str, ParticipantSource], con
 
     --audit compares every transaction in the ledger with the databases, while they are in use. Run it after a
     recovery, or after a database was restored from a backup. Pass each participant with --participant. The summary
-    names those that were not read.
+    names those that were not read. The audit also warns of unsafe settings in the participants' databases.
 
     \b
     Exit code: 0  no errors; there may be warnings
@@ -217,6 +217,9 @@ def _run_audit(config: Config, sources: dict[str, ParticipantSource], output: Ou
             err=True,
         )
     report = audit.audit(config, sources, print_line)
+    if not output.as_json:  # in JSON, they are part of the summary
+        for each in report.warnings:
+            click.echo(f"warning: {each.participant}: {each.what}\n    to fix it: {each.fix}", err=True)
     for name, why in report.unheard.items():
         output.print_progress(f"{name} was not compared: {why}")
     summary = (

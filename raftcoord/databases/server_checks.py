@@ -34,6 +34,13 @@ class LockHolder(NamedTuple):
 
 class ServerChecks(Checks):
     @abc.abstractmethod
+    def check_durability(self) -> SqlProgram[list[Finding]]:
+        """Return those findings of ``check`` that can lose an ordinary commit, and that no session can override.
+
+        The session must be in autocommit mode.
+        """
+
+    @abc.abstractmethod
     def list_lock_holders(self) -> SqlProgram[list[LockHolder]]:
         """Return the lock holders in the session's database, except those that wait for a lock themselves."""
 

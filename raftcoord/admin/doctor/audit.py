@@ -96,6 +96,15 @@ class AuditFinding(NamedTuple):
         return {**self._asdict(), "txid": str(self.txid)}
 
 
+@dataclass(frozen=True)
+class AuditWarning:
+    """A risk in a participant's database, and its fix. It does not affect the result of the audit."""
+
+    participant: str
+    what: str
+    fix: str
+
+
 @dataclass
 class AuditReport:
     """The totals of an audit.
@@ -112,6 +121,7 @@ class AuditReport:
     unknown: int = 0
     unheard: dict[str, str] = field(default_factory=dict)
     skipped: list[str] = field(default_factory=list)
+    warnings: list[AuditWarning] = field(default_factory=list)
 
 
 def audit(
@@ -140,6 +150,9 @@ def audit(
             except RaftcoordError as error:
                 report.unheard[name] = str(error)
         Audit(client, readers, on_finding, report, config.retention_ms).run()
+        for reader in readers:  # last, so that a failure here cannot affect the comparison
+            if isinstance(reader, ParticipantReader):
+                report.warnings += [AuditWarning(reader.name, each.what, each.fix) for each in reader.find_risks()]
         return report
 
 

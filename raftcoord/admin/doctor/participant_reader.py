@@ -19,10 +19,11 @@ from raftcoord.admin.doctor.branch_readers import (
 )
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, Finding, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import execute
 from raftcoord.errors import ConfigError
+from raftcoord.participants import risks
 from raftcoord.participants.records import Records
 from raftcoord.types import TxId
 
@@ -160,6 +161,13 @@ class ParticipantReader:
             return insert
         aborted = f"participant = '{self._stored_name}' AND txid = '{txid}' AND state = 'aborted'"
         return f"DELETE FROM raftcoord_branches WHERE {aborted}; {insert}"
+
+    def find_risks(self) -> list[Finding]:
+        """Return the server's unsafe settings and publications, or [] if they cannot be read."""
+        try:
+            return [*risks.find_unsafe_settings(self._session), *risks.find_publications(self._session)]
+        except ConnectionLost:
+            return []
 
     def has_joined_service(self) -> bool:
         return False

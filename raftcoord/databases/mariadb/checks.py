@@ -36,6 +36,8 @@ _SETTINGS_QUERY: Final = (
     "'legacy_xa_rollback_at_disconnect', 'tcp_keepalive_time', 'tcp_keepalive_interval', 'tcp_keepalive_probes', "
     "'wait_timeout')"
 )
+_DURABLE_FLUSH_VALUES: Final = ("1", "3")
+"""The values of innodb_flush_log_at_trx_commit that sync each commit. Only MariaDB has 3; MySQL changes it to 2."""
 _DETACHED_TRANSACTIONS_QUERY: Final = (
     "SELECT trx_id FROM information_schema.innodb_trx WHERE trx_mysql_thread_id = 0 AND trx_state = 'RUNNING' "
     "AND trx_rows_modified > 0"
@@ -111,8 +113,14 @@ class MariaDbChecks(ServerChecks):
             found += yield from _check_unlisted_transactions()
         found += _check_durability(settings)
         if _is_setting_enabled(settings, "log_bin"):
+            found += _check_xa_replication(settings)
             found += yield from _check_binlog_filters()
         return found
+
+    def check_durability(self) -> SqlProgram[list[Finding]]:
+        # ``outside`` would change an attribute of a participant's session, and thus the hash of a job that captures it.
+        settings = yield from _read_settings(outside=False)
+        return list(_check_durability(settings))
 
     def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
         ((server, account, own_id, most, of_user),) = (
@@ -173,9 +181,9 @@ class MariaDbChecks(ServerChecks):
         return [_to_str(row[3]) for row in result.rows if gids.parse_xa(*row[:4]) is None]
 
 
-def _read_settings() -> SqlProgram[dict[str, str]]:
-    result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
-    return {str(name).lower(): str(value) for name, value in result.rows}
+def _read_settings(*, outside: bool = True) -> SqlProgram[dict[str, str]]:
+    result = yield Statement(_SETTINGS_QUERY, reads=True, outside=outside)
+    return {_to_str(name).lower(): _to_str(value) for name, value in result.rows}
 
 
 def _is_disconnect_safe(settings: dict[str, str]) -> bool:
@@ -287,26 +295,33 @@ def _build_grant(what: str = "") -> SqlProgram[str]:
 
 def _check_durability(settings: dict[str, str]) -> Iterator[Finding]:
     flush = settings.get("innodb_flush_log_at_trx_commit", "1")
-    if flush != "1":
+    if flush not in _DURABLE_FLUSH_VALUES:
         what = f"innodb_flush_log_at_trx_commit is {flush}: a crash loses prepared and committed transactions"
         yield Finding(what, "SET GLOBAL innodb_flush_log_at_trx_commit = 1, and in my.cnf", False)
     if settings.get("innodb_flush_method", "").lower() == "nosync":
         what = "innodb_flush_method is nosync: a power failure loses prepared and committed transactions"
         yield Finding(what, "remove innodb_flush_method from my.cnf and restart the server", False)
-    if not _is_setting_enabled(settings, "log_bin"):
-        return
-    if settings.get("binlog_storage_engine", "").lower() == "innodb":
+    has_binlog_files = _is_setting_enabled(settings, "log_bin") and not _is_binlog_in_innodb(settings)
+    if has_binlog_files and (sync := settings.get("sync_binlog", "1")) != "1":
+        # With a flush setting of 3, InnoDB keeps the commits, but the replicas never receive them.
+        what = f"the binary log is on and sync_binlog is {sync}: a power failure may lose commits, here or on replicas"
+        yield Finding(what, "SET GLOBAL sync_binlog = 1, and in my.cnf", False)
+
+
+def _is_binlog_in_innodb(settings: dict[str, str]) -> bool:
+    return settings.get("binlog_storage_engine", "").lower() == "innodb"
+
+
+def _check_xa_replication(settings: dict[str, str]) -> Iterator[Finding]:
+    """Yield the settings of an enabled binary log that do not replicate XA transactions correctly."""
+    if _is_binlog_in_innodb(settings):
         what = "binlog_storage_engine is innodb, which does not replicate prepared branches: a failover loses them"
         fix = (
             "stop all writes and let the replicas catch up, because the server starts a new binary log; then remove "
             "binlog_storage_engine from my.cnf and restart the server"
         )
         yield Finding(what, fix, False)
-        return
-    if (sync := settings.get("sync_binlog", "1")) != "1":
-        what = f"the binary log is on and sync_binlog is {sync}: after a crash it may differ from InnoDB"
-        yield Finding(what, "SET GLOBAL sync_binlog = 1, and in my.cnf", False)
-    if settings.get("binlog_format", "").upper() == "STATEMENT":
+    elif settings.get("binlog_format", "").upper() == "STATEMENT":
         what = (
             "binlog_format is STATEMENT, which is unsafe for XA: a replica may apply branches in another order, or stop"
         )

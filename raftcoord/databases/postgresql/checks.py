@@ -60,6 +60,7 @@ _SETTINGS_QUERY: Final = f"""SELECT current_setting('server_version_num')::int, 
     current_setting('synchronous_standby_names') <> '',
     format('ALTER ROLE %I IN DATABASE %I', session_user, current_database())"""
 """Settings belong to the login, even if it has a default role. Those for one database override all others."""
+_DURABILITY_QUERY: Final = "SELECT current_setting('fsync')::bool, current_setting('full_page_writes')::bool"
 _PRIVILEGES_QUERY: Final = f"""SELECT has_schema_privilege('raftcoord', 'USAGE'), has_table_privilege(c.oid, 'SELECT'),
     has_table_privilege(c.oid, 'INSERT'), has_table_privilege(c.oid, 'DELETE')
     FROM {MARKER_LOOKUP}"""
@@ -140,17 +141,16 @@ class PostgreSqlChecks(ServerChecks):
             found += yield from _check_privileges(user)
         else:
             found.append(Finding("there is no table raftcoord.marks", INIT_COMMAND, True))
-        if not fsync:
-            what = "fsync is off: a power failure may lose prepared and committed transactions"
-            found.append(Finding(what, _DURABILITY_ADVICE.format("fsync"), False))
-        if not pages:
-            what = "full_page_writes is off: a power cut in the middle of a write may damage the database"
-            found.append(Finding(what, _DURABILITY_ADVICE.format("full_page_writes"), False))
+        found += _check_durability(has_fsync=fsync, has_full_page_writes=pages)
         if commits == "off" or (commits == "local" and has_standby):
             loss = "a crash" if commits == "off" else "a failover"
             what = f"synchronous_commit is {commits}: {loss} loses the latest commits that were not prepared"
             found.append(Finding(what, f"{alter_role} SET synchronous_commit = on", False))
         return sorted(found, key=lambda finding: not finding.fatal)
+
+    def check_durability(self) -> SqlProgram[list[Finding]]:
+        ((fsync, pages),) = (yield Statement(_DURABILITY_QUERY, reads=True, outside=True)).rows
+        return list(_check_durability(has_fsync=fsync, has_full_page_writes=pages))
 
     def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
         (row,) = (yield Statement(_LIMITS_QUERY, reads=True, outside=True)).rows
@@ -216,6 +216,15 @@ class PostgreSqlChecks(ServerChecks):
     def read_branch_owners(self) -> SqlProgram[dict[str, str]]:
         result = yield Statement("SELECT gid::text, owner::text FROM pg_prepared_xacts", reads=True, outside=True)
         return {str(gid): str(owner) for gid, owner in result.rows}
+
+
+def _check_durability(*, has_fsync: bool, has_full_page_writes: bool) -> Iterator[Finding]:
+    if not has_fsync:
+        what = "fsync is off: a power failure may lose prepared and committed transactions"
+        yield Finding(what, _DURABILITY_ADVICE.format("fsync"), False)
+    if not has_full_page_writes:
+        what = "full_page_writes is off: a power cut in the middle of a write may damage the database"
+        yield Finding(what, _DURABILITY_ADVICE.format("full_page_writes"), False)
 
 
 def _check_privileges(user: str) -> SqlProgram[list[Finding]]:

@@ -658,6 +658,27 @@ def test_unsafe_mysql_and_mariadb_settings_are_reported(changed: dict[str, str],
     assert finding.fix
 
 
+def test_flush_setting_3_is_durable_but_does_not_sync_the_binary_log() -> None:
+    flush_3 = {"version": "10.11.6-MariaDB", "innodb_flush_log_at_trx_commit": "3"}
+    assert mysql(None, **flush_3, log_bin="OFF") == []
+    assert any("sync_binlog is 0" in each.what for each in mysql(None, **flush_3, sync_binlog="0"))
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"version": "10.11.6-MariaDB"},
+        {"wsrep_on": "ON"},
+        {"binlog_format": "STATEMENT"},
+        {"binlog_storage_engine": "innodb", "sync_binlog": "0"},
+        {"log_bin": "OFF", "sync_binlog": "0"},
+    ],
+)
+def test_durability_check_omits_settings_that_lose_no_ordinary_commit(changed: dict[str, str]) -> None:
+    settings = list({**MYSQL_SETTINGS, **changed}.items())
+    assert run(mariadb.MariaDbChecks().check_durability(), {"SHOW GLOBAL VARIABLES": settings}) == []
+
+
 def test_advice_protects_replicas_and_former_primaries() -> None:
     (read_only,), (engine,) = mysql(read_only="ON"), mysql(binlog_storage_engine="innodb")
     (filters,) = mysql({"STATUS": [("bin.01", 1, "shop", "")]})
