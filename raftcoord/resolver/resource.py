@@ -29,6 +29,7 @@ from raftcoord.databases.owners import Owner, claim
 from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
+from raftcoord.databases.stalled_commits import CommitsStalled, StalledCommits
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import FailoverDetector
@@ -60,6 +61,7 @@ class _FailureKind(Enum):
 
     UNREACHABLE = "it cannot be reached"
     LOGIN = "user, password or database of its url are wrong, or the server is full"
+    STANDBY = "it cannot commit"
     REFUSES = "it refuses to list its branches"
     SETUP = "it is not set up as cluster.yaml says"
     NODES = "the nodes do not answer for it"
@@ -148,6 +150,7 @@ class Resource:
         self._trouble_since = 0.0
         self._tracker = BranchTracker(bounds)
         self._session: DriverSession | None = None
+        self._stalled = StalledCommits(bounds.listing_ms / 1000 / 2)  # half of its shortest time limit
         self._owner: Owner | None = None
         self._sweep: Sweep | None = None
         self._failures = 0
@@ -293,7 +296,10 @@ class Resource:
             return work()
         except LoginRefused as error:
             self._disconnect(_FailureKind.LOGIN, str(error))
+        except CommitsStalled as error:
+            self._disconnect(_FailureKind.STANDBY, str(error))
         except ConnectionLost as error:
+            self._stalled.record_lost_connection()
             self._disconnect(_FailureKind.UNREACHABLE, str(error))
         except SqlError as error:
             self._disconnect(_FailureKind.REFUSES, self._database.format_error(error))
@@ -349,7 +355,7 @@ class Resource:
 
     def _ensure_connected(self) -> Sweep:
         if self._session is None:
-            self._session = self._connect(self._url)
+            self._session = self._stalled.admit(self._connect(self._url))
             self._sweep = None
             self._connected_at = self._now()
             self._tracker.retry_now(self._now())

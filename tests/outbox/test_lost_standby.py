@@ -1,0 +1,40 @@
+"""While commits wait for a lost standby, a relay leaves one session on the server."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+
+import pytest
+
+from raftcoord.outbox.messages import count_unsent
+from tests.databases.pooler import Pooler
+from tests.outbox.programs import write
+from tests.outbox.targets import Remembering, relaying, speaking
+from tests.resolver.lost_standby import Replicated, replicated
+from tests.support.until import until
+
+__all__ = ["replicated"]
+
+
+@pytest.mark.slow("it starts two servers, and waits for a time limit")
+@pytest.mark.parametrize(
+    ("replicated", "is_pooled"), [("postgresql", True), ("mariadb", False)], indirect=["replicated"]
+)
+def test_relay_leaves_one_session_and_resumes(
+    replicated: Replicated, is_pooled: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    url, target = replicated.bank.url, Remembering()
+    with ExitStack() as stack:
+        session = stack.enter_context(speaking(url))
+        write(url, ["alice"])
+        if is_pooled:  # the abandoned session then does not hold the topic's lock
+            pooler = stack.enter_context(closing(Pooler(replicated.primary)))
+            until(pooler.is_ready)
+            url = pooler.url(url.rpartition("/")[2])
+        with replicated.without_standby():
+            stack.enter_context(relaying(url, target))
+            until(lambda: replicated.count_waiting() > 1 or "synchronous standby" in caplog.text)
+            assert replicated.count_waiting() == 1
+        write(replicated.bank.url, ["bob"])
+        until(lambda: not count_unsent(session, "orders", 10))
+    assert [each.key for each in target.taken] == ["alice", "bob"]

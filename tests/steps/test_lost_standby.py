@@ -1,0 +1,61 @@
+"""While commits wait for a lost standby, a worker leaves a bounded number of sessions on the server."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+import raftcoord
+from raftcoord.databases import drivers
+from raftcoord.databases.programs import ConnectionLost
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import execute
+from raftcoord.steps.home import Home
+from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.states import JobState
+from raftcoord.steps.worker import StepWorker
+from tests.resolver.lost_standby import Replicated, replicated
+from tests.steps.workers import fill
+from tests.support.until import until
+
+__all__ = ["replicated"]
+
+pytestmark = pytest.mark.slow("it starts two servers, and waits for a time limit")
+
+
+@raftcoord.task(name="test-lost-standby")
+def do_nothing(key: str) -> None:
+    pass
+
+
+def test_worker_stops_writing_and_resumes(replicated: Replicated, caplog: pytest.LogCaptureFixture) -> None:
+    home = Home([ResourceConfig.from_url("orders", replicated.bank.url)])
+    with closing(home), closing(StepWorker(home, threads=1)) as worker:
+        tasks = home.open().tasks
+        fill(tasks, "test-lost-standby", JobState.WAITING, range(1, 21))
+        tasks.update("1 = 1", arguments=do_nothing._dump_arguments((), {}))
+        with replicated.without_standby():
+            worker.start()
+            until(lambda: replicated.count_waiting() > 3 or "synchronous standby" in caplog.text)
+            assert replicated.count_waiting() <= 3
+        # The tasks that an abandoned session has leased wait for the end of that lease.
+        until(lambda: len(tasks.select(tasks.table.where(state=JobState.DONE))) >= 17)
+
+
+def test_commit_that_began_later_does_not_refuse_connections(replicated: Replicated) -> None:
+    """A slow standby always has such commits."""
+    url = replicated.bank.url
+    pool = SessionPool(partial(drivers.connect, url), is_file=False)
+    with closing(pool), closing(drivers.connect(url)) as other, ThreadPoolExecutor(1) as thread:
+        other.answer_s = None
+        with replicated.without_standby(), pytest.raises(ConnectionLost):
+            pool.run(lambda session: execute(session, "INSERT INTO accounts VALUES ('bob', 1)"))
+        until(lambda: not replicated.count_waiting())
+        replicated.bank.sql("SELECT pg_sleep(1)" if replicated.bank.kind == "postgresql" else "SELECT SLEEP(1)")
+        with replicated.without_standby():
+            thread.submit(execute, other, "INSERT INTO accounts VALUES ('carol', 1)")
+            until(replicated.count_waiting)
+            assert pool.run(lambda session: execute(session, "SELECT 1", reads=True)).rows == [(1,)]
