@@ -41,6 +41,7 @@ DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/
 TRACED_DRIVERS: Final = ("sqlite3", "psycopg", "psycopg2", "pymysql", "mysqlclient", "mysql")
 
 SILENCE: Final = "tests/networks/silence"
+REPLICATED: Final = "tests/participants/replicated"
 STORIES: Final = "tests.steps.generated"
 SERVICE_STORIES: Final = "tests.services.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
@@ -320,10 +321,15 @@ def silence(night: Night) -> None:
     night.tests("silent faults", "-m", "nightly", "-n", "0", "-s", SILENCE)  # a worker would not print the table
 
 
+def replicated(night: Night) -> None:
+    """Participants keep the money exact through switchovers, failovers and moves of their databases."""
+    night.tests("events", "-m", "", REPLICATED)
+
+
 def tests(night: Night) -> None:
     """All other tests marked nightly pass, and Kubernetes accepts the manifests; coverage is measured."""
     silence(night)
-    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, "tests/fuzz")]
+    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, REPLICATED, "tests/fuzz")]
     night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--real-starts", *others)
     schemas = night.with_packages("kubernetes-validate")
     night.tests("tests", "tests/deploy", PYTHONPATH=schemas)
@@ -356,6 +362,7 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "services": (services, 40),
     "brokers": (brokers, 20),
     "databases": (databases, 60),
+    "replicated": (replicated, 10),
     "fuzzing": (fuzzing, 45),
     "tests": (tests, 55),
     "previous": (previous, 20),

@@ -82,10 +82,10 @@ class Pair:
 
 
 @contextmanager
-def primary_and_standby() -> Iterator[Pair]:
+def primary_and_standby(*, is_synchronous: bool = True) -> Iterator[Pair]:
     """Start both servers, and stop them afterwards. Raises ServerNotInstalled if PostgreSQL is not installed."""
     with ExitStack() as stack:
-        primary = DatabaseServer("postgresql", settings={"synchronous_standby_names": "*"})
+        primary = DatabaseServer("postgresql", settings={"synchronous_standby_names": "*" if is_synchronous else ""})
         stack.callback(primary.stop)
         follow = {
             "primary_conninfo": f"host=127.0.0.1 port={primary.port} user=postgres",
@@ -102,5 +102,6 @@ def primary_and_standby() -> Iterator[Pair]:
         primary.start()
         standby.start()
         pair = Pair(primary, standby)
-        pair.wait_until_synchronous()
+        if is_synchronous:
+            pair.wait_until_synchronous()
         yield pair
