@@ -23,6 +23,7 @@ from raftcoord._internal.log_once import warn_once
 from raftcoord.core.participant import BranchState
 from raftcoord.databases.programs import SqlError, to_text
 from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.stalled_commits import StalledCommits
 from raftcoord.errors import StorageError
 from raftcoord.participants.connections import STATEMENT_TIMEOUT_S
 from raftcoord.participants.records import Records
@@ -32,6 +33,8 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 _STALLED_S: Final = STATEMENT_TIMEOUT_S / 2
 """A COMMIT that the participant gives up at its time limit has waited at least this long (s)."""
+_STALLED_PAUSE_S: Final = 0.5
+"""The time between new connections while commits are waiting (s). Every retry of every request would open one."""
 _UNKNOWN_VARIABLE: Final = "1193"
 """The error of a server that was built without Galera."""
 
@@ -99,7 +102,8 @@ class ConnectionCheck:
         self._identity = self._read_identity(first)  # last, because a job's hash includes PyMySQL's latest result
         self._passed: WeakSet[DriverSession] = WeakSet([first])
         self._last_commit: _LastCommit | None = None
-        self._gave_up_at: float | None = None
+        self._stalled = StalledCommits(_STALLED_S)
+        self._paused_until = 0.0
         self._lock = threading.Lock()
         self.trouble = ""
         """Why the last connection was refused, or ""."""
@@ -114,7 +118,12 @@ class ConnectionCheck:
         self._last_commit = _LastCommit(records, txid, state)
 
     def record_unconfirmed_commit(self) -> None:
-        self._gave_up_at = monotonic()
+        self._stalled.record_lost_connection()
+
+    def find_reason_to_wait(self) -> DatabaseNotReady | None:
+        """Return an error instead of a new connection, if another one has just found that commits are waiting."""
+        trouble = self.trouble
+        return DatabaseNotReady(trouble) if trouble and monotonic() < self._paused_until else None
 
     def is_due(self, session: DriverSession) -> bool:
         """Return whether ``session`` needs a check. In an outage all do, so that a sweep detects its end."""
@@ -181,19 +190,7 @@ class ConnectionCheck:
         )
 
     def _check_stalled_commits(self, session: DriverSession) -> None:
-        """Raise DatabaseNotReady while a commit that the participant has given up, or an older one, is waiting.
-
-        Later commits do not count, because a slow standby always has some.
-        """
-        gave_up_at = self._gave_up_at
-        template = session.database.statements.own.stalled_commits
-        if gave_up_at is None or not template:
-            return
-        with suppress(SqlError):  # a shared server may hide its sessions
-            sql = template.format(seconds=int(monotonic() - gave_up_at + _STALLED_S))
-            if rows := execute(session, sql, reads=True).rows:
-                self.trouble = f"its commits are waiting for {to_text(rows[0][0])}. Start the standby if it is down"
-                raise DatabaseNotReady(self.trouble)
-        with self._lock:
-            if self._gave_up_at == gave_up_at:
-                self._gave_up_at = None
+        if trouble := self._stalled.describe(session):
+            self.trouble = trouble
+            self._paused_until = monotonic() + _STALLED_PAUSE_S
+            raise DatabaseNotReady(trouble)
