@@ -40,7 +40,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulator, bugs, drills, kills, steps, services, brokers, databases, fuzzing, tests, previous, lowest, newest]
+        part: [simulator, bugs, drills, kills, steps, services, brokers, databases, replicated, fuzzing, tests, previous, lowest, newest]
     steps:
       - uses: actions/checkout@v6
         with:

@@ -65,9 +65,13 @@ def verify_not_prepared(session: DriverSession, records: Records, txid: TxId) ->
 
     The nodes would record damage, and the operator would apply a commit that ``confirm`` later applies too.
     """
-    is_replica = session.run(session.dialect.may_be_behind())
-    if is_replica or _read_current_state(session, records, txid) in (BranchState.PREPARED, BranchState.COMMITTED):
-        raise DatabaseNotReady(f"the server is a replica, and had not received transaction {txid}")
+    if session.run(session.dialect.may_be_behind()):
+        raise DatabaseNotReady(
+            f"the server is read-only or follows another one, and has not received transaction {txid}. Use the "
+            "primary, or stop this server's replication if it has been promoted"
+        )
+    if _read_current_state(session, records, txid) in (BranchState.PREPARED, BranchState.COMMITTED):
+        raise DatabaseNotReady(f"the server had not received transaction {txid} yet")
 
 
 def _read_current_state(session: DriverSession, records: Records, txid: TxId) -> BranchState:
@@ -82,10 +86,10 @@ def _read_current_state(session: DriverSession, records: Records, txid: TxId) ->
 
 
 def _read_place(session: DriverSession) -> str | None:
-    """Return where the participant's tables are, or None if the server hides that."""
+    """Return the database and the run of the server that ``session`` has reached, or None if they are hidden."""
     statements = session.database.statements
     with suppress(SqlError):
-        row = execute(session, f"SELECT ({statements.steps.identity}), {statements.own.table_id}", reads=True).rows[0]
+        row = execute(session, f"SELECT ({statements.steps.identity}), {statements.own.place}", reads=True).rows[0]
         return " ".join(map(to_text, row))
     return None
 

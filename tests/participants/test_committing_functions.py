@@ -141,7 +141,10 @@ def test_commit_before_an_outage_is_reported_afterwards(
     [(name,)] = run(database.observer, "SELECT current_database()")
 
     class Shop(DatabaseParticipant):
-        def reserve(self, connection: Any, payload: Any) -> None: ...
+        def reserve(self, connection: Any, payload: Any) -> None:
+            if payload == "locked":
+                meet_lock(database, connection)
+
         def cancel(self, connection: Any, payload: Any) -> None: ...
 
         def confirm(self, connection: Any, payload: Any) -> None:
@@ -154,5 +157,6 @@ def test_commit_before_an_outage_is_reported_afterwards(
         with pytest.raises(StorageError):
             shop.commit(txid)
         query(postgresql, f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
-        shop.commit(txid)
+        with pytest.raises(StorageError):  # this failure has its own check
+            shop.prepare(TxId.new(), "locked")
     assert len(find_reports(caplog)) == 1

@@ -23,6 +23,7 @@ from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from raftcoord.types import TxId, Vote
 from tests.databases.banks import new_database
 from tests.participants.seat_participant import rows
+from tests.support.until import until
 
 TABLES = ("calls", "raftcoord_branches", "raftcoord_participants")
 
@@ -137,14 +138,26 @@ def test_database_of_a_namesake_is_refused(site: Site) -> None:
         assert site.journal.identity() == namesake.identity()
 
 
-@pytest.mark.parametrize("has_namesake", [False, True])
+def test_server_that_was_rebuilt_at_the_same_address_is_refused(own_mariadb: Any) -> None:
+    url = own_mariadb.create_database(new_database())
+    with closing(Journal("journal", url)) as journal:
+        journal.prepare(txid := TxId.new(), {})
+        run(url, "DELETE FROM raftcoord_branches", "DELETE FROM raftcoord_participants", "FLUSH LOGS")
+        until(lambda: rows(url, "SHOW STATUS LIKE 'Uptime'")[0][1] != "0", "another second for the next start")
+        own_mariadb.kill()
+        own_mariadb.start()
+        with pytest.raises(StorageError, match="this is not its database"):
+            journal.abort(txid)
+
+
+@pytest.mark.parametrize(("verb", "has_namesake"), [("TRUNCATE", False), ("TRUNCATE", True), ("DROP", True)])
 def test_suite_can_empty_all_tables_before_a_new_connection(
-    site: Site, has_namesake: bool, caplog: pytest.LogCaptureFixture
+    site: Site, verb: str, has_namesake: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
         site.journal.commit(site.prepare())
         assert read(site.first, "calls") == [("reserve",), ("confirm",)]
-        run(site.first, *(f"TRUNCATE TABLE {table}" for table in TABLES))
+        run(site.first, *(f"{verb} TABLE {table}" for table in TABLES))
         if has_namesake:
             Journal("journal", site.first).close()
         site.point_at(site.first)
