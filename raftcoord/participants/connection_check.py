@@ -125,9 +125,14 @@ class ConnectionCheck:
         self._stalled.record_lost_connection()
 
     def find_reason_to_wait(self) -> DatabaseNotReady | None:
-        """Return an error instead of a new connection, if another one has just found that commits are waiting."""
+        """Return an error instead of a new connection, while commits are waiting and it is too early to look again."""
         trouble = self.trouble
-        return DatabaseNotReady(trouble) if trouble and monotonic() < self._paused_until else None
+        if not (trouble and self._paused_until):
+            return None
+        if monotonic() < self._paused_until:
+            return DatabaseNotReady(trouble)
+        self._paused_until = monotonic() + _STALLED_PAUSE_S  # the other threads wait for this one's result
+        return None
 
     def is_due(self, session: DriverSession) -> bool:
         """Return whether ``session`` needs a check. In an outage all do, so that a sweep detects its end."""
@@ -138,6 +143,7 @@ class ConnectionCheck:
         self._check_state(session)
         self._check_stalled_commits(session)
         self.trouble = ""
+        self._paused_until = 0.0
         self._passed.add(session)
 
     def _read_identity(self, session: DriverSession) -> str:
