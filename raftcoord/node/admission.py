@@ -83,8 +83,8 @@ class Admission:
             raise LocalProtocolError(
                 f"participant {name!r} is {_describe_binding(binding)}, but this instance has another state, "
                 f"{identity[:8]}. Two states under one name would split its branches between them. Start the "
-                "participant on its own state (file, directory). If that is lost for good, run `raftcoord participant "
-                f"replace {name} --as YOU`"
+                "participant on its own state (file, directory); a moved database needs raftcoord's tables too. If "
+                f"that state is lost for good, run `raftcoord participant replace {name} --as YOU`"
             )
         self._awaited.pop(name, None)
         return identity

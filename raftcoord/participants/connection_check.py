@@ -21,7 +21,7 @@ from weakref import WeakSet
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.log_once import warn_once
 from raftcoord.core.participant import BranchState
-from raftcoord.databases.programs import SqlError, to_text
+from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.stalled_commits import StalledCommits
 from raftcoord.errors import StorageError
@@ -140,7 +140,12 @@ class ConnectionCheck:
 
     def run(self, session: DriverSession) -> None:
         """Check a connection outside a transaction. Raises WrongDatabase, DatabaseNotReady or the driver's errors."""
-        self._check_state(session)
+        try:
+            self._check_state(session)
+        except SqlError as error:
+            if error.code not in NO_TABLE_CODES:
+                raise
+            self._refuse_other_place(session, f"a table of participant {self._name} is missing ({error})")
         self._check_stalled_commits(session)
         self.trouble = ""
         self._paused_until = 0.0
@@ -168,7 +173,10 @@ class ConnectionCheck:
         if identity == self._identity:
             return
         what = "has another identity for" if identity else "has no row for"
-        why = f"the table raftcoord_participants {what} participant {self._name}"
+        self._refuse_other_place(session, f"the table raftcoord_participants {what} participant {self._name}", identity)
+
+    def _refuse_other_place(self, session: DriverSession, why: str, identity: str = "") -> None:
+        """Raise WrongDatabase, unless the participant's state has vanished from the database that it started with."""
         if self._place is not None and _read_place(session) == self._place:
             warn_once(
                 _log,
@@ -178,7 +186,7 @@ class ConnectionCheck:
             return
         self.trouble = (
             f"{why}, so this is not its database. Correct the database's address. If you have moved the data, copy "
-            "the rows of raftcoord_branches, and then those of raftcoord_participants"
+            "the rows of raftcoord_branches, and then those of raftcoord_participants, replacing any new ones there"
         )
         error = WrongDatabase(self.trouble)
         error.identity = identity

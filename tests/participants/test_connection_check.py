@@ -130,6 +130,16 @@ def test_nothing_is_acknowledged_until_the_moved_rows_are_complete(
     assert list_errors(caplog) == []
 
 
+@pytest.mark.parametrize("table", TABLES[1:])
+def test_move_that_omits_a_table_is_an_outage(site: Site, table: str) -> None:
+    txid = site.prepare()
+    run(site.second, f"DROP TABLE {table}")
+    site.point_at(site.second)
+    with pytest.raises(StorageError):
+        site.journal.abort(txid)
+    assert "a table of participant journal is missing" in site.journal.state_trouble()
+
+
 def test_database_of_a_namesake_is_refused(site: Site) -> None:
     with closing(Journal("journal", site.second)) as namesake:
         site.point_at(site.second)
