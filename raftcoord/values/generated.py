@@ -24,7 +24,7 @@ from zlib import crc32
 
 from raftcoord._internal.log_once import warn_once
 from raftcoord.types import Payload
-from raftcoord.values.snapshots import EXACT_LEAVES, DoesNotFit, Restorer, SnapshotEncoder
+from raftcoord.values.snapshots import EXACT_LEAVES, DoesNotFit, RemovedField, Restorer, SnapshotEncoder
 
 _log: Final = logging.getLogger("raftcoord.values")
 _STATE_BYTES_MAX: Final = 1 << 16
@@ -77,8 +77,8 @@ def warn_if_generated(payload: object, validate: Callable[[], Any]) -> None:
 class PayloadRestorer(Restorer):
     """Restores a payload of class ``kind`` whose placeholders were filled."""
 
-    def __init__(self, kind: type) -> None:
-        super().__init__()
+    def __init__(self, kind: type, on_removed: Callable[[RemovedField], None]) -> None:
+        super().__init__(on_removed=on_removed)
         self._kind = kind
         self._hasher = _StateHasher()
 

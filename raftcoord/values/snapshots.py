@@ -23,7 +23,7 @@ from enum import Enum, Flag, auto
 from functools import partial, reduce
 from itertools import islice
 from operator import or_
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -375,10 +375,35 @@ def _is_fixed_offset(zone: tzinfo) -> bool:
 # -- restoring a snapshot
 
 
-class Restorer:
-    """Restores objects from snapshots. The module ``near`` is searched first for classes that have moved."""
+class RemovedField(NamedTuple):
+    """The stored attribute ``name`` of an instance's ``state``, which is not a field of its class ``kind``."""
 
-    def __init__(self, near: str = "", *, is_discarded: bool = False) -> None:
+    kind: type
+    name: str
+    state: list[Any]
+    is_unrestorable: bool
+    """Whether the class has no place for the value, or the value's own class is gone too."""
+
+
+def refuse_if_unrestorable(field: RemovedField) -> None:
+    if field.is_unrestorable:
+        raise DoesNotFit(f"{field.kind.__name__} has no field {field.name!r}; keep the old field") from None
+
+
+class Restorer:
+    """Restores objects from snapshots. The module ``near`` is searched first for classes that have moved.
+
+    ``on_removed`` can raise DoesNotFit. If it returns, the instance lacks an attribute that cannot be restored.
+    """
+
+    def __init__(
+        self,
+        near: str = "",
+        *,
+        is_discarded: bool = False,
+        on_removed: Callable[[RemovedField], None] = refuse_if_unrestorable,
+    ) -> None:
+        self._on_removed = on_removed
         self._is_discarded = is_discarded
         self._near = near
         self._moved: dict[str, type | None] = {}
@@ -432,9 +457,18 @@ class Restorer:
                 for name, each in snapshots.items()
             }
 
-        attributes = restore_attributes(state[0])
+        fields = _get_field_defaults(kind)
+        attributes = {}
+        for name, each in state[0].items():
+            try:
+                attributes[name] = self.restore(each, _make_child_fallback(fallback, getattr, name))
+            except AttributeError:  # the validated payload lacks it, and so cannot supply its class
+                if name in fields:
+                    raise
+            if name not in fields:
+                self._on_removed(RemovedField(kind, name, state, name not in attributes))
         extra = restore_attributes(state[3]) if state[3:] else {}
-        for name, default in _get_field_defaults(kind).items():
+        for name, default in fields.items():
             if name in extra:  # a former extra that is now a declared field
                 attributes.setdefault(name, extra.pop(name))
             if name not in attributes:  # the field is new
@@ -450,6 +484,8 @@ class Restorer:
             defaults = {
                 name: each.default_factory() if each.default_factory else each.default for name, each in new.items()
             }
+            if new and fallback:  # the class may compute them, as it may compute a new field
+                defaults |= fallback().__pydantic_private__
             made.__setstate__(
                 {
                     "__dict__": attributes,
@@ -473,7 +509,10 @@ class Restorer:
             try:
                 put(made, name, value)
             except AttributeError:
-                raise DoesNotFit(f"{kind.__name__} has no field {name!r}; keep the old field") from None
+                removed = RemovedField(kind, name, state, is_unrestorable=True)
+                if name in fields:
+                    refuse_if_unrestorable(removed)
+                self._on_removed(removed)
         return made
 
     def _restore_enum(self, path: str, value: Any, fallback: _Fallback | None) -> Any:

@@ -1,0 +1,137 @@
+"""A stored value is never dropped silently after a deploy or a rollback. See ``tests/participants/changes``."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass, field, make_dataclass
+from pathlib import Path
+from typing import Any
+from uuid import UUID, uuid4
+
+import msgspec
+import pydantic
+import pytest
+
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.interface import ParticipantFailed
+from raftcoord.participants.steps import RemoteStep
+from raftcoord.types import TxId
+from tests.participants.changes.judge import RIGHT, run
+
+
+@pytest.mark.parametrize("seeds", [range(150), pytest.param(range(150, 3_000), marks=pytest.mark.nightly)], ids=str)
+def test_generated_changes_keep_the_rules(seeds: range, tmp_path: Path) -> None:
+    for seed in seeds:
+        for trial in run(seed, f"sqlite:///{tmp_path}/shop.db"):
+            assert trial.verdict in RIGHT, trial.description
+
+
+def make_shop(directory: Path, kind: type | None, *, result: Any = None, fails: bool = False) -> Any:
+    class Shop(DatabaseParticipant):
+        payload = kind
+
+        def reserve(self, connection: Any, payload: Any) -> Any:
+            return result
+
+        def confirm(self, connection: Any, payload: Any) -> None:
+            if fails:
+                raise KeyError("customer")
+
+        cancel = confirm
+
+    return closing(Shop("shop", f"sqlite:///{directory}/shop.db"))
+
+
+Deploy = Callable[..., list[tuple[int, str]]]
+
+
+@pytest.fixture
+def deploy(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Deploy:
+    """Reserves with the first class and confirms with the second. Returns the log's lines about the transaction."""
+
+    def deploy(old: type | None, new: type | None, sent: Any, result: Any = None) -> list[tuple[int, str]]:
+        txid = TxId.new()
+        with make_shop(tmp_path, old, result=result) as shop:
+            assert shop.prepare(txid, sent)
+        with make_shop(tmp_path, new) as shop:
+            shop.commit(txid)
+        return [(each.levelno, each.getMessage()) for each in caplog.records if str(txid) in each.getMessage()]
+
+    return deploy
+
+
+@dataclass
+class Charge:
+    cents: int
+
+
+WithTip = make_dataclass("Charge", [("cents", int), ("tip", int, 0)])
+
+
+@dataclass
+class Computed:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.total = 2 * self.cents
+
+
+def test_attributes_that_were_never_fields_are_not_reported(deploy: Deploy) -> None:
+    result = Charge(1)
+    result.receipt = "R1"
+    assert deploy(Computed, Computed, {"cents": 1}, result) == []
+
+
+def test_generated_default_is_reported(deploy: Deploy) -> None:
+    old = make_dataclass("Charge", [("cents", int), ("id", UUID, field(default_factory=uuid4))])
+    ((level, line),) = deploy(old, Charge, {"cents": 1})
+    assert level == logging.WARNING
+    assert "Charge.id" in line
+
+
+def test_field_that_was_sent_under_an_alias_is_reported(deploy: Deploy) -> None:
+    class Old(pydantic.BaseModel, extra="forbid"):
+        is_gift: bool = pydantic.Field(True, alias="present")
+
+    class New(pydantic.BaseModel, extra="forbid"):
+        pass
+
+    ((level, line),) = deploy(Old, New, {"present": False})
+    assert level == logging.ERROR
+    assert "New.is_gift" in line
+
+
+def test_struct_that_ignores_a_renamed_field_still_waits(deploy: Deploy) -> None:
+    def define(*fields: Any) -> type:
+        line = msgspec.defstruct("Line", fields, rename="camel")
+        return msgspec.defstruct("Order", [("order_lines", list[line])], rename="camel", forbid_unknown_fields=True)
+
+    with pytest.raises(ParticipantFailed, match="Line has no field 'gift_note'"):
+        deploy(define(("gift_note", str, "")), define(), {"orderLines": [{}, {"giftNote": "hello"}]})
+
+
+def test_retries_of_a_failing_confirm_report_the_field_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    txids = [TxId.new() for _ in range(20)]
+    with make_shop(tmp_path, WithTip) as shop:
+        for txid in txids:
+            shop.prepare(txid, {"cents": 1, "tip": 2})
+    with make_shop(tmp_path, Charge, fails=True) as shop:
+        for txid in txids * 2:
+            with pytest.raises(KeyError):
+                shop.commit(txid)
+    assert [each.getMessage().split()[1] for each in caplog.records] == [f"{txid}:" for txid in txids]
+
+
+def test_undo_of_a_remote_step_reports_the_field(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def make_step(kind: type) -> Any:
+        methods = {"do": lambda self, txid, payload: None, "undo": lambda self, txid, payload, result: None}
+        return closing(type("Pay", (RemoteStep,), {"payload": kind, **methods})("pay", f"sqlite:///{tmp_path}/pay.db"))
+
+    txid = TxId.new()
+    with make_step(WithTip) as step:
+        step.prepare(txid, {"cents": 1, "tip": 2})
+    with make_step(Charge) as step:
+        step.abort(txid)
+    assert f"transaction {txid}: undo of participant pay runs without the stored Charge.tip" in caplog.text
