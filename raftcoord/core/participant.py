@@ -53,6 +53,12 @@ A node's hello has the same key if the node then sends its requests to other ins
 """
 
 FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
+COPY_ADVICE: Final = (
+    "If its data is a copy, never connect it to that cluster, which would send it real requests; see 'Copy a database "
+    "to staging' in the manual"
+)
+"""Precedes the remedy for a state that belongs to another cluster. The nodes cannot tell a copy from its original."""
+
 FAILING_OUTCOME_ADVICE: Final = f"A retry would repeat a manual change of its data; see {FAILING_OUTCOME_SECTION}"
 """The advice for a failing commit or abort, whose next retry could repeat a manual repair."""
 

@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, Self
 
 from raftcoord._internal.env import wall_ms
+from raftcoord.core.participant import COPY_ADVICE
 from raftcoord.errors import ConfigError, check
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
 from raftcoord.types import Payload, TxId, Vote
@@ -114,7 +115,7 @@ class ClusterPart(Participant):
                 fix += ". If the participant previously served another cluster, list that cluster's file first"
             raise WrongCluster(
                 f"this participant's state belongs to cluster {known}, but {self._name!r} now refers to {cluster}: "
-                f"{fix}"
+                f"nothing was changed. {COPY_ADVICE}. Otherwise, {fix}"
             )
         # Store the name before joining. After a crash, an unnamed part would be assigned to the first configured
         # cluster.
@@ -183,6 +184,9 @@ class ClusterPart(Participant):
 
     def _count_losses(self) -> int:
         return self._whole._count_losses()
+
+    def _count_invalid_payloads(self) -> int:
+        return self._whole._count_invalid_payloads()
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         """Store the callback ``on_reply``, and return whether the participant has its own threads.

@@ -92,7 +92,8 @@ class AlreadyCommitted(LocalProtocolError):
 class WrongCluster(ConfigError):
     """The participant's stored state belongs to another cluster.
 
-    Connect it to that cluster, or start with a new state.
+    Never connect a copy of the state to that cluster, because it would receive real requests. If the state is the
+    original, correct the nodes' addresses. Otherwise, start with a new state.
     """
 
 
@@ -220,6 +221,10 @@ class Participant(abc.ABC):
 
     def _count_losses(self) -> int:
         """Return how often this instance has found that its store has lost commits."""
+        return 0
+
+    def _count_invalid_payloads(self) -> int:
+        """Return how many payloads this instance has refused because they do not fit its ``payload`` class."""
         return 0
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:

@@ -17,9 +17,9 @@ class BranchTally:
     ``votes`` and ``outcomes`` count branches by vote and by outcome. ``retries`` counts failed attempts to carry out an
     outcome. ``failed_at`` has the time of the last failure of each kind (Unix time, ms).
 
-    Only participants have ``nodes`` (the number of connected nodes) and ``losses`` (how often the store was found to
-    have lost commits). Only resources have ``reachable`` (whether the last check reached the database) and
-    ``left_alone`` (prepared branches that the resolver cannot match to a transaction).
+    Only participants have ``nodes`` (the number of connected nodes), ``losses`` (how often the store was found to have
+    lost commits) and ``invalid_payloads``. Only resources have ``reachable`` (whether the last check reached the
+    database) and ``left_alone`` (prepared branches that the resolver cannot match to a transaction).
     """
 
     def __init__(self, branch: str, prepared: Callable[[], Collection[TxId]], wall_ms: Callable[[], int]) -> None:
@@ -31,6 +31,7 @@ class BranchTally:
         self.failed_at: dict[str, int] = {}
         self.nodes: Callable[[], int] | None = None
         self.losses: Callable[[], int] | None = None
+        self.invalid_payloads: Callable[[], int] | None = None
         self.reachable: bool | None = None
         self.left_alone = 0
         self._wall_ms = wall_ms

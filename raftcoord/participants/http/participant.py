@@ -19,7 +19,7 @@ from typing import ClassVar, Final
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.core import participant as table
-from raftcoord.core.participant import BranchState
+from raftcoord.core.participant import COPY_ADVICE, BranchState
 from raftcoord.errors import ConfigError
 from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Dispatcher, RequestSource
@@ -101,8 +101,8 @@ class HttpParticipant(Participant):
         if known != cluster:
             raise WrongCluster(
                 f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to "
-                f"{cluster}; connect the service to its original cluster, or run a second service with its own "
-                "data"
+                f"{cluster}. {COPY_ADVICE}. Otherwise, correct the addresses of the nodes, or run a second service "
+                "with its own data"
             )
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
