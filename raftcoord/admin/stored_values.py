@@ -21,6 +21,22 @@ def as_json(stored: str) -> Any:
         return {"unreadable": stored}
 
 
+def plain_as_json(value: Any) -> Any:
+    """Convert a payload or a participant's result to JSON types. Bytes become hex digits, and NaN becomes text."""
+    match value:
+        case dict():
+            return {_to_json_key(plain_as_json(key)): plain_as_json(each) for key, each in value.items()}
+        case list():
+            return [plain_as_json(each) for each in value]
+        case bytes():
+            return value.hex()
+        case float() if not math.isfinite(value):
+            return str(value)
+        case None | str() | int() | float():
+            return value
+    return str(value)
+
+
 def _to_json_value(snapshot: Any) -> Any:
     match snapshot:
         case ["list" | "tuple" | "set" | "frozenset", *items]:

@@ -96,15 +96,16 @@ _RECOVERED_ADVICE: Final = (
     "Run the audit with every participant. If it does not list the transaction, use `raftcoord txn why`. To audit:",
     "raftcoord doctor --audit {sources}",
 )
+_PAYLOADS_HINT: Final = "If it uses a SQL database, `raftcoord participant prepared {branch}=URL` lists the payloads"
 _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
     (WorkKind.BRANCHES, True): (
         "The participant keeps trying.",
-        f"Correct the cause. {FAILING_OUTCOME_ADVICE}. For details:",
+        f"Correct the cause. {FAILING_OUTCOME_ADVICE}. {_PAYLOADS_HINT}. For details:",
         "raftcoord txn why {txid}",
     ),
     (WorkKind.BRANCHES, False): (
         "The participant is down or does not respond.",
-        "Start it again, and then check:",
+        f"{_PAYLOADS_HINT}. Start the participant again, and then check:",
         "raftcoord txn why {txid}",
     ),
     (WorkKind.UNDOS, True): _FAILING_JOB_ADVICE,
@@ -159,4 +160,4 @@ def describe_overdue_work(
     why, todo, run = _SLOW_JOB_ADVICE if advice is _FAILING_JOB_ADVICE and not error else advice
     if work.name == OTHERS:
         words["name"] = "TOPIC"
-    return what, why + error, todo, run.format(**words)
+    return what, why + error, todo.format(**words), run.format(**words)
