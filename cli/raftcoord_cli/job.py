@@ -1,4 +1,4 @@
-"""raftcoord job: inspects and manages undos and tasks. This module also implements ``txn why --key``."""
+"""raftcoord job: inspects and manages undos and tasks. This module also prints a key's history for ``txn why``."""
 
 from __future__ import annotations
 
@@ -295,18 +295,28 @@ def _warn_job_running(job_id: str, advice: str) -> None:
     )
 
 
-def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:
-    """Print the attempts, steps, undos and tasks of the requests with ``key``."""
+def read_key_history(key: str, scope: str | None, config: Config) -> list[RequestHistory]:
+    """Return the attempts, steps, undos and tasks of the requests with ``key``."""
     with _open_home_databases(config) as homes:
         found = homes.read_history(key, scope)
     if key:  # without a key, an undone step may have been rolled back to a savepoint of a committed transaction
         found = [each._replace(attempts=[_fetch_outcome(row, each, config) for row in each.attempts]) for each in found]
+    return found
+
+
+def format_key_history(key: str, found: list[RequestHistory]) -> str:
+    """Format the result of ``read_key_history``, which may be empty."""
     nothing = (
         f"the key {key!r} is not stored: it was never used, has expired, or its transaction has not reached a step or "
         "its commit. For the key of a submit, add --created-ms"
     )
-    text = "\n".join(line for each in found for line in _format_history(key, each))
-    output.print_result({"key": key, "requests": [each.to_json() for each in found]}, text or nothing)
+    return "\n".join(line for each in found for line in _format_history(key, each)) or nothing
+
+
+def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:
+    """Print the attempts, steps, undos and tasks of the requests with ``key``."""
+    found = read_key_history(key, scope, config)
+    output.print_result({"key": key, "requests": [each.to_json() for each in found]}, format_key_history(key, found))
 
 
 def explain_txid(txid: TxId, config: Config, output: Output) -> None:
