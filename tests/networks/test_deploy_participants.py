@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.networks.deployment import AS_CALLER, Reader, empty_deployment
+from tests.operations.manual import section
 from tests.releases import sources
 from tests.releases.commits import LATEST
 from tests.support.pages import block
@@ -71,7 +72,7 @@ def rename_bob(reader: Reader) -> None:
         )
     reader.run("admin", "sed -i s/bob/robert/ pay.py")
     until(lambda: "bob" not in reader.hosts.run("admin", "raftcoord txn ls --state open"), "bob has finished")
-    reader.follow("Retire a participant")
+    reader.type(section("change-participants.md", "Retire a participant"))
 
 
 def test_participants_are_deployed_changed_and_retired(reader: Reader) -> None:
