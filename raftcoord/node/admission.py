@@ -84,7 +84,8 @@ class Admission:
                 f"participant {name!r} is {_describe_binding(binding)}, but this instance has another state, "
                 f"{identity[:8]}. Two states under one name would split its branches between them. Start the "
                 "participant on its own state (file, directory); a moved database needs raftcoord's tables too. If "
-                f"that state is lost for good, run `raftcoord participant replace {name} --as YOU`"
+                f"that state is lost for good, run `raftcoord participant replace {name} --as YOU`. For a staging "
+                "copy, run it only on the staging cluster"
             )
         self._awaited.pop(name, None)
         return identity
