@@ -16,7 +16,6 @@ from functools import cache, lru_cache
 from typing import Any, Final
 
 from raftcoord.types import Payload, TxId
-from raftcoord.values.plain import is_model
 from raftcoord.values.snapshots import RemovedField, refuse_if_unrestorable
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -29,6 +28,8 @@ class RemovedFields:
     def __init__(self) -> None:
         self._given: set[str] = set()
         self._defaults: set[str] = set()
+        self.uncomputed: set[str] = set()
+        """See ``Restorer.uncomputed``."""
 
     def watch_payload(self, state: list[Any], read_sent: Callable[[], Payload]) -> Callable[[RemovedField], None]:
         """Return the ``on_removed`` of a Restorer for the payload that has the stored ``state``."""
@@ -42,8 +43,11 @@ class RemovedFields:
     def _add(self, field: RemovedField, is_given: Callable[[], bool]) -> None:
         path = f"{field.kind.__name__}.{field.name}"
         # A model's snapshot lists the fields that were set. A dataclass result with other attributes lists its fields.
-        listed = field.state[2] if field.state[2:] else None
-        if is_given() if listed is None else field.name in listed:
+        listed = field.state[2] if field.state[2:] else []
+        computed = field.state[4] if field.state[4:] else []
+        if field.name in computed:
+            refuse_if_unrestorable(field)
+        elif field.name in listed if listed else is_given():
             refuse_if_unrestorable(field)
             self._given.add(path)
         elif not _is_empty(field.state[0][field.name]) and (field.is_unrestorable or not _may_be_computed(field)):
@@ -56,6 +60,12 @@ class RemovedFields:
                 logging.ERROR,
                 f"transaction {txid}: {function} runs without the stored {', '.join(sorted(self._given))}, which the "
                 "class no longer has. If the first phase used that value, correct this transaction's data",
+            )
+        if self.uncomputed:
+            _log_once(
+                logging.ERROR,
+                f"transaction {txid}: {function} receives the default of the new {', '.join(sorted(self.uncomputed))}, "
+                "because the class refuses the payload. If the class computes it, correct this transaction's data",
             )
         if self._defaults:
             _log_once(
@@ -77,29 +87,41 @@ def _is_empty(snapshot: Payload) -> bool:
 
 
 def _may_be_computed(field: RemovedField) -> bool:
-    """Return whether the attribute may never have been a field. It is then restored like any other."""
-    if field.state[2:] and not is_model(field.kind):  # the snapshot lists the fields, and this is not among them
-        return True
+    """Return whether the attribute may never have been a field, in a row of 0.12 or earlier, which does not say."""
     return field.name.startswith("_") or hasattr(field.kind, "__post_init__") or hasattr(field.kind, field.name)
 
 
 def _find_sent(snapshot: Payload, sent: Payload) -> Iterator[tuple[int, str]]:
     """Yield each attribute that has a counterpart in ``sent``, as the id of its instance's attributes and its name."""
     match snapshot, sent:
-        case ["instance", _, dict(attributes), *_], dict() | list():
-            # A named tuple is sent as a list.
-            pairs = sent.items() if isinstance(sent, dict) else zip(attributes, sent, strict=False)
-            values = {_normalize(key): value for key, value in pairs}
-            for name, inner in attributes.items():
-                if _normalize(name) in values:
-                    yield id(attributes), name
-                    yield from _find_sent(inner, values[_normalize(name)])
+        case ["instance", _, dict(attributes), *_], _:
+            for name, value in _pair_attributes(attributes, sent):
+                yield id(attributes), name
+                yield from _find_sent(attributes[name], value)
         case ["dict", *items], dict():
             for (_, inner), value in zip(items, sent.values(), strict=False):
                 yield from _find_sent(inner, value)
         case [_, *items], list():
             for inner, value in zip(items, sent, strict=False):
                 yield from _find_sent(inner, value)
+
+
+def _pair_attributes(attributes: dict[str, Payload], sent: Payload) -> Iterator[tuple[str, Payload]]:
+    """Yield the name of each attribute that may have been sent, with the value that may have been sent for it."""
+    if list(attributes) == ["root"]:  # pydantic's RootModel is sent as its content
+        yield "root", sent
+    if isinstance(sent, list):  # a named tuple
+        yield from zip(attributes, sent, strict=False)
+    if not isinstance(sent, dict):
+        return
+    values = {_normalize(key): value for key, value in sent.items()}
+    known = set(map(_normalize, attributes))
+    aliased = [value for key, value in values.items() if key not in known]
+    for name, stored in attributes.items():
+        if _normalize(name) in values:
+            yield name, values[_normalize(name)]
+        else:  # an alias cannot be traced, but a scalar is stored as it was sent
+            yield from ((name, value) for value in aliased if isinstance(stored, list) or stored == value)
 
 
 def _normalize(name: object) -> str:

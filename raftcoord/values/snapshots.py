@@ -15,7 +15,7 @@ import dataclasses
 import logging
 import sys
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
@@ -116,6 +116,9 @@ class SnapshotEncoder:
 
     If ``is_payload`` is true, a value of an unsupported type is replaced with a placeholder. If ``is_payload`` is
     false, the value is stored as its base type where possible, and is otherwise rejected.
+
+    With ``lists_computed``, an instance's snapshot ends with the names of its attributes that are not fields, if it has
+    any. Earlier releases ignore that item. Only branches have it, because other snapshots are hashed.
     """
 
     def __init__(
@@ -125,7 +128,9 @@ class SnapshotEncoder:
         purpose: str = " for the second phase",
         bytes_max: int = sys.maxsize,
         detail: DetailLevel = DetailLevel.TYPES,
+        lists_computed: bool = False,
     ) -> None:
+        self._lists_computed = lists_computed
         self._purpose = purpose
         self._is_payload = is_payload
         self._bytes_max = bytes_max
@@ -203,7 +208,7 @@ class SnapshotEncoder:
                 if value.__pydantic_extra__ and self._detail is not DetailLevel.RELEASE_0_3:
                     self.has_more_data = True
                     snapshot.append(self._encode_attributes(value.__pydantic_extra__))
-                return snapshot
+                return self._append_computed(snapshot, kind.model_fields)
             fields = {field: getattr(value, field) for field in _get_field_defaults(kind) if hasattr(value, field)}
             attributes = self._encode_attributes(fields | getattr(value, "__dict__", {}))
             if is_struct(kind) and self._detail is DetailLevel.COPY:
@@ -212,7 +217,7 @@ class SnapshotEncoder:
             if has_names and (len(attributes) > len(fields) or hasattr(kind, "__post_init__")):
                 snapshot += [{}, list(fields)]  # the form of a model; see _check_not_renamed
             if subclasses.find_builtin_base(kind) is None or self._detail is DetailLevel.RELEASE_0_3:
-                return snapshot
+                return self._append_computed(snapshot, fields)
             self.has_more_data = True  # the dataclass is also a dict or another built-in type
         if self._is_payload and kind not in SCALAR_TYPES:
             return self._omit(value)
@@ -223,6 +228,13 @@ class SnapshotEncoder:
             if self._detail is DetailLevel.DATA
             else self._encode_subclass(value, name)
         )
+
+    def _append_computed(self, snapshot: list[Any], fields: Collection[str]) -> Payload:
+        if not self._lists_computed or len(snapshot[2]) <= len(fields):
+            return snapshot
+        # A model's private attributes, given fields and extras come first.
+        placeholders = [{}, [], {}][len(snapshot) - 3 :]
+        return [*snapshot, *placeholders, [name for name in snapshot[2] if name not in fields]]
 
     def _encode_subclass(self, value: Any, name: str) -> Payload:
         kind = type(value)
@@ -404,6 +416,8 @@ class Restorer:
         on_removed: Callable[[RemovedField], None] = refuse_if_unrestorable,
     ) -> None:
         self._on_removed = on_removed
+        self.uncomputed: list[str] = []
+        """The new private attributes that have their default, because the class no longer accepts the payload."""
         self._is_discarded = is_discarded
         self._near = near
         self._moved: dict[str, type | None] = {}
@@ -485,7 +499,7 @@ class Restorer:
                 name: each.default_factory() if each.default_factory else each.default for name, each in new.items()
             }
             if new and fallback:  # the class may compute them, as it may compute a new field
-                defaults |= fallback().__pydantic_private__
+                defaults = self._compute_private(kind, defaults, fallback)
             made.__setstate__(
                 {
                     "__dict__": attributes,
@@ -514,6 +528,19 @@ class Restorer:
                     refuse_if_unrestorable(removed)
                 self._on_removed(removed)
         return made
+
+    def _compute_private(self, kind: type, defaults: dict[str, Any], fallback: _Fallback) -> dict[str, Any]:
+        """Return the private attributes of the validated payload, or the ``defaults`` if it has become invalid.
+
+        That must not stop the branch, because an attribute without a default may never have been set.
+        """
+        from pydantic_core import PydanticUndefined
+
+        with suppress(Exception):
+            return dict(fallback().__pydantic_private__)
+        defined = {name: each for name, each in defaults.items() if each is not PydanticUndefined}
+        self.uncomputed += [f"{kind.__name__}.{name}" for name in defined]
+        return defined
 
     def _restore_enum(self, path: str, value: Any, fallback: _Fallback | None) -> Any:
         name, *members = path.replace(_CLASS_OF_MEMBER, "").rsplit(".", path.count(_CLASS_OF_MEMBER))

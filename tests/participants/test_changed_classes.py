@@ -84,6 +84,64 @@ def test_attributes_that_were_never_fields_are_not_reported(deploy: Deploy) -> N
     assert deploy(Computed, Computed, {"cents": 1}, result) == []
 
 
+@dataclass
+class Item:
+    cents: int
+
+
+@dataclass
+class Basket:
+    lines: list[Item]
+
+    def __post_init__(self) -> None:
+        for position, line in enumerate(self.lines, 1):
+            line.position = position
+
+
+class Receipt(pydantic.BaseModel):
+    number: int
+
+
+def test_attributes_that_other_code_has_set_are_not_reported(deploy: Deploy) -> None:
+    result = Receipt(number=1).model_copy(update={"trace": "t1"})
+    assert deploy(Basket, Basket, {"lines": [{"cents": 1}]}, result) == []
+
+
+def define_quote(expired: list[bool], **private: Any) -> type:
+    def check(cls: type, cents: int) -> int:
+        if expired.pop():
+            raise ValueError("the quote has expired")
+        return cents
+
+    namespace = {"__annotations__": {"cents": int}, "check": pydantic.field_validator("cents")(check), **private}
+    return type("Quote", (pydantic.BaseModel,), {"model_config": {"extra": "forbid"}, **namespace})
+
+
+def test_unset_private_attribute_does_not_stop_an_expired_quote(deploy: Deploy) -> None:
+    quote = define_quote([True, True, False], _row=pydantic.PrivateAttr())
+    assert deploy(quote, quote, {"cents": 1}) == []
+
+
+def test_new_private_attribute_of_an_expired_quote_is_reported(deploy: Deploy) -> None:
+    new = define_quote([True, True], _total=pydantic.PrivateAttr(0))
+    ((level, line),) = deploy(define_quote([False]), new, {"cents": 1})
+    assert level == logging.ERROR
+    assert "the default of the new Quote._total" in line
+
+
+@pytest.mark.parametrize("is_root_model", [False, True])
+def test_value_below_an_alias_still_waits_with_slots(deploy: Deploy, is_root_model: bool) -> None:
+    def define(*fields: Any) -> type:
+        lines = list[make_dataclass("Line", fields, slots=True)]
+        kind = pydantic.RootModel[lines] if is_root_model else lines
+        return pydantic.create_model(
+            "Order", __config__={"extra": "forbid"}, lines=(kind, pydantic.Field(alias="items"))
+        )
+
+    with pytest.raises(ParticipantFailed, match=r"no longer matches its class .*is_discounted"):
+        deploy(define(("is_discounted", bool, True)), define(), {"items": [{"is_discounted": False}]})
+
+
 def test_generated_default_is_reported(deploy: Deploy) -> None:
     old = make_dataclass("Charge", [("cents", int), ("id", UUID, field(default_factory=uuid4))])
     ((level, line),) = deploy(old, Charge, {"cents": 1})
