@@ -61,19 +61,21 @@ def explain_key_or_submit(key: str, config: Config, output: Output) -> None:
         home_error = error
     try:
         submits, not_searched = _find_submits(key, config)
+        nothing_found = ["No submit with this key was found."]
     except RaftcoordError as error:
         if not config.resources:
             error.add_note("a submit can be found only while a node is running, even with --created-ms")
             error.add_note(f"other requests were not searched either: {home_error}")
             raise
         submits, not_searched = [], [f"Submits were not searched: {error}."]
+        nothing_found = []
         if requests and not output.as_json:
             click.echo(f"warning: submits were not searched: {sanitize_line(str(error))}", err=True)
 
     if home_error is not None and not submits:
         about_submits = " ".join([f"no submit with the key {key!r:.200} was found.", *not_searched])
         if not config.resources:
-            raise ConfigError(f"{about_submits} {_OTHER_SUBMITS_ADVICE} Other requests were not searched: {home_error}")
+            raise ConfigError(f"{about_submits} {_OTHER_SUBMITS_ADVICE} No database is configured for other requests.")
         home_error.add_note(f"{about_submits} {_OTHER_SUBMITS_ADVICE}")
         raise home_error
     if home_error is not None:
@@ -87,7 +89,7 @@ def explain_key_or_submit(key: str, config: Config, output: Output) -> None:
     if submits:
         parts.append("\n".join(map(sanitize_line, [*not_searched, _OTHER_SUBMITS_ADVICE])))
     elif not requests:
-        parts.append("\n".join(map(sanitize_line, ["No submit with this key was found.", *not_searched])))
+        parts.append("\n".join(map(sanitize_line, [*nothing_found, *not_searched])))
     result = {
         "key": key,
         "requests": [each.to_json() for each in requests],

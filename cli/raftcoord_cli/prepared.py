@@ -102,14 +102,14 @@ async def _read(
 ) -> tuple[PreparedPage, list[BranchOutcome], str]:
     """Return the branches, their outcomes, and the reason for unknown outcomes or "".
 
-    ``config`` is None if no node responded at the cluster's URL.
+    ``config`` is None if no node could be asked at the cluster's URL.
     """
     import asyncio
 
     from raftcoord.admin.prepared import BranchOutcome, OutcomeReader, Registration, fetch_registration, read_prepared
     from raftcoord.errors import Overloaded, Unavailable
 
-    problem = "no node responded"
+    problem = "no node could be asked"
     if config is not None:
         async with connect_async(config, "participant") as client:
             try:

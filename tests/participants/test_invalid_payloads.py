@@ -40,8 +40,9 @@ def test_every_invalid_payload_is_counted_and_the_first_are_logged(
     txids = [TxId.new() for _ in range(200)]
     assert wallet.prepare(TxId.new(), {"cents": 1}).reason == "insufficient funds"
     for number, txid in enumerate(txids):
-        assert wallet.prepare(txid, {"cents": 1, f"note\n{number}": ""}).kind is VoteKind.NO
+        assert wallet.prepare(txid, {"cents": f"secret {number}"}).kind is VoteKind.NO
     wallet.close()
     assert registry.get_sample_value("raftcoord_invalid_payloads_total", {"branch": "wallet"}) == len(txids)
     assert len(caplog.text.splitlines()) == 10
-    assert f"refused the invalid payload of transaction {txids[0]}: there is no field 'note" in caplog.text
+    assert f"refused the invalid payload of transaction {txids[0]}" in caplog.text
+    assert "secret" not in caplog.text

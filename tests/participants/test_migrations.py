@@ -113,12 +113,17 @@ def test_ordinary_error_keeps_the_connection(database: Any, mistake: str) -> Non
     assert len(pids) == 1
 
 
-def test_statements_that_the_user_has_prepared_survive_an_error(url: str) -> None:
+@pytest.mark.parametrize(
+    "prepare",
+    [lambda db: db.execute("PREPARE ping AS SELECT 1"), lambda db: db.pgconn.prepare(b"ping", b"SELECT 1")],
+    ids=["SQL", "protocol"],
+)
+def test_statements_that_the_user_has_prepared_survive_an_error(url: str, prepare: Callable[[Any], None]) -> None:
     divisors = iter([1] * 10 + [0] + [1] * 9)
 
     def reserve(db: Any) -> None:
         db.execute("EXECUTE ping")
         db.execute("SELECT 1 / %s", [next(divisors)])
 
-    with make_shop(url, "reserve", reserve, configure=lambda db: db.execute("PREPARE ping AS SELECT 1")) as shop:
+    with make_shop(url, "reserve", reserve, configure=prepare) as shop:
         assert [count_failures(shop), count_failures(shop)] == [0, 1]
