@@ -233,8 +233,9 @@ class SnapshotEncoder:
         if not self._lists_computed or len(snapshot[2]) <= len(fields):
             return snapshot
         # A model's private attributes, given fields and extras come first.
-        placeholders = [{}, [], {}][len(snapshot) - 3 :]
-        return [*snapshot, *placeholders, [name for name in snapshot[2] if name not in fields]]
+        placeholders: list[Payload] = [{}, [], {}]
+        computed = [name for name in snapshot[2] if name not in fields]
+        return [*snapshot, *placeholders[len(snapshot) - 3 :], computed]
 
     def _encode_subclass(self, value: Any, name: str) -> Payload:
         kind = type(value)
