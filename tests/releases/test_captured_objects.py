@@ -9,7 +9,15 @@ from typing import Any
 import pytest
 
 from tests.participants import seat_participant
-from tests.releases.commits import RELEASE_0_4, RELEASE_0_5, RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, RELEASE_0_11
+from tests.releases.commits import (
+    RELEASE_0_4,
+    RELEASE_0_5,
+    RELEASE_0_8,
+    RELEASE_0_9,
+    RELEASE_0_10,
+    RELEASE_0_11,
+    RELEASE_0_12,
+)
 from tests.releases.sources import ROOT, unpack
 
 pytestmark = pytest.mark.real_start
@@ -113,3 +121,26 @@ def test_captured_mariadb_participant_matches_0_9(
     monkeypatch.setenv(seat_participant.SERVER, mariadb.url("{}"))
     program = PROGRAM + PARTICIPANT.format(url=seat_participant.url_in(tmp_path))
     test_captured_hashes_match_release(tmp_path, RELEASE_0_9, program)
+
+
+SQLALCHEMY_PARTICIPANT = """
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
+
+class Stock(DatabaseParticipant):
+    def reserve(self, db, payload): pass
+    def confirm(self, db, payload): pass
+    def cancel(self, db, payload): pass
+
+def create():
+    return Stock("stock", SqlAlchemyDatabase(sessionmaker(create_engine({url!r}))))
+
+create().close()  # so that both releases find existing tables
+show("participant", create())
+"""
+
+
+@pytest.mark.slow("it compiles another release")
+def test_captured_sqlalchemy_participant_matches_0_12(tmp_path: Path) -> None:
+    program = PROGRAM + SQLALCHEMY_PARTICIPANT.format(url="sqlite:///stock.db")
+    test_captured_hashes_match_release(tmp_path, RELEASE_0_12, program)
