@@ -322,8 +322,9 @@ def test_round_trips(shop: Shop) -> None:
     sql = "UPDATE items SET amount = amount + 1"
     more = count(service.make_adapter, lambda db: service.run(db, sql)) - count(str, lambda db: run(db, sql))
     exceptions = {("sqlalchemy", "psycopg2"): 8, ("django", "repeatable read"): 6}
-    resets = 2 if ORM == "sqlalchemy" and KIND in ("mariadb", "mysql") else 0  # the pool's ROLLBACK in each request
-    assert more <= exceptions.get((ORM, VARIANT), 4) + resets
+    if KIND == "mysql":  # at REPEATABLE READ, a prepare begins with a lookup, and MySQL cannot combine statements
+        exceptions["sqlalchemy", ""] = 5
+    assert more <= exceptions.get((ORM, VARIANT), 4)
 
 
 # -- Django

@@ -180,6 +180,18 @@ def test_nothing_commits_after_a_second_session_has_rolled_the_request_back(url:
         assert connection.exec_driver_sql("SELECT * FROM orders").all() == []
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_function_that_has_committed_the_connection_keeps_its_later_writes(url: str, start: Start) -> None:
+    def reserve(session: Any) -> None:
+        session.get_bind().commit()
+        session.execute(sa.text("INSERT INTO orders VALUES (1)"))
+
+    engine = create_engine(url)
+    prepare(start(engine, reserve))
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT * FROM orders").all() == [(1,)]
+
+
 @pytest.mark.parametrize("kind", ["postgresql"])
 def test_connection_that_the_pool_has_replaced_is_checked(url: str, postgresql: Any, start: Start) -> None:
     engine = create_engine(url, pool_recycle=0)
