@@ -22,7 +22,7 @@ POOLS: dict[str, dict[str, Any]] = {
     "pool_recycle": {"pool_recycle": 0},
     "NullPool": {"poolclass": sa.NullPool},
     "StaticPool": {"poolclass": sa.StaticPool},
-    "SingletonThreadPool": {"poolclass": sa.SingletonThreadPool},
+    "SingletonThreadPool": {"poolclass": sa.pool.SingletonThreadPool},
 }
 LISTENERS = ("connect", "checkout", "reset", "checkin", "engine_connect", "begin", "after_begin", "before_flush")
 _DRIVERS = {"postgresql": "postgresql+psycopg", "sqlite": "sqlite"}
@@ -132,6 +132,11 @@ class Application:
         def mark(name: str) -> str:
             return self._set_sql(name, f"{name} {_tenant.get()}" if "begin" in name else name, is_local=True)
 
+        def engine_connect(db: sa.Connection) -> None:
+            db.exec_driver_sql(mark("engine_connect")).close()
+            if sa.__version__.startswith("2.0."):  # in its early releases, a plain session would never commit otherwise
+                db.commit()
+
         def before_flush(session: orm.Session, *_: object) -> None:
             for sale in session.new:
                 sale.note = f"{sale.note}, before_flush"
@@ -141,7 +146,7 @@ class Application:
             "checkout": (self._engine, lambda driver, *_: run(driver, mark("checkout"))),
             "reset": (self._engine, reset),
             "checkin": (self._engine, reset),
-            "engine_connect": (self._engine, lambda db: db.exec_driver_sql(mark("engine_connect")).close()),
+            "engine_connect": (self._engine, engine_connect),
             "begin": (self._engine, lambda db: db.exec_driver_sql(mark("begin")).close()),
             "after_begin": (self._sessions, lambda _, __, db: db.exec_driver_sql(mark("after_begin")).close()),
             "before_flush": (self._sessions, before_flush),
