@@ -52,7 +52,7 @@ from raftcoord.node.node import Node
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import OutboxMessage, ensure_tables, read_unsent_messages
 from raftcoord.participants.http.participant import HttpParticipant
-from raftcoord.participants.interface import Participant
+from raftcoord.participants.interface import Participant, WrongCluster
 from raftcoord.participants.worker import Worker
 from raftcoord.resolver import serve
 from raftcoord.resolver.listing import make_marks
@@ -64,7 +64,7 @@ from raftcoord.steps.store import Store
 from raftcoord.steps.worker import StepWorker
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.telemetry.events import Applied
-from raftcoord.testing import forks
+from raftcoord.testing import forks, participant_state
 from raftcoord.testing.crashes import CrashTest
 from raftcoord.testing.deaths import closing_django_connections
 from raftcoord.testing.fault_proxy import FaultProxy, parse_fault
@@ -133,7 +133,9 @@ class OneNodeCluster:
         self._clients.append(services_of(client).settings)
         return client
 
-    def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
+    def serve(
+        self, participant: Participant | Callable[[], Participant] | str, name: str, *, reset: bool = False
+    ) -> None:
         """Connect a participant to the cluster as ``name``, and wait until it is ready.
 
         Any participant with the same name is replaced, so each test can start with fresh state. The new one receives
@@ -142,6 +144,13 @@ class OneNodeCluster:
         Args:
             participant: A Participant, a factory that returns one, or the URL of a local HTTP service. A participant
                 created by a factory is closed when the cluster stops.
+            name: The name that transactions use.
+            reset: Whether to delete the participant's stored branches first, and release it from the cluster of an
+                earlier test. Your own tables are not changed. Use this only with a test database.
+
+        Raises:
+            WrongCluster: The participant's database was used with another cluster, and ``reset`` is false.
+            LocalProtocolError: ``reset`` is true, but the participant is not a DatabaseParticipant or a saga step.
         """
         self._check_owner_process()
         if isinstance(participant, str):
@@ -152,7 +161,17 @@ class OneNodeCluster:
             self._to_close.append(participant)
         elif self.closes_participants:
             self._to_close.append(participant)
-        self._run_in_loop(self._start_participant(cast("Participant", participant), name))
+        if reset:
+            participant_state.check_can_reset(participant)
+        replaced = self._served[name][0]._participant if name in self._served else None
+        try:
+            self._run_in_loop(self._start_participant(cast("Participant", participant), name, reset=reset))
+        except WrongCluster as error:
+            error.add_note("If an earlier test has used this test database, pass reset=True to serve().")
+            raise
+        is_owned = any(each is replaced for each in self._to_close)
+        if is_owned and all(worker._participant is not replaced for worker, _ in self._served.values()):
+            participant_state.close_connections(replaced)
 
     def fail_next(self, when: str) -> None:
         """Make the next transaction fail when it requests its decision.
@@ -451,12 +470,14 @@ class OneNodeCluster:
         self._founded.set()
         self._stop.set()
 
-    async def _start_participant(self, participant: Participant, name: str) -> None:
+    async def _start_participant(self, participant: Participant, name: str, *, reset: bool) -> None:
         worker = Worker(
             participant, name, [Address(_ANY_PORT.host, self._relay.upstream)], Env.real(), cluster_name=_CLUSTER
         )
         if name in self._served:
             await self._remove_participant(name)
+        if reset:
+            await asyncio.to_thread(participant_state.reset, participant)
         running = asyncio.create_task(worker.run())
         ready = asyncio.create_task(worker.ready.wait())
         await asyncio.wait((running, ready), return_when=asyncio.FIRST_COMPLETED)
@@ -509,7 +530,9 @@ class ClusterWithoutNodes(OneNodeCluster):
     def addresses(self) -> list[str]:
         raise no_nodes.make_error("cluster.addresses")
 
-    def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
+    def serve(
+        self, participant: Participant | Callable[[], Participant] | str, name: str, *, reset: bool = False
+    ) -> None:
         raise no_nodes.make_error(no_nodes.PARTICIPANT)
 
     def unreachable(self) -> NoReturn:
