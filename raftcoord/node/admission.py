@@ -82,10 +82,9 @@ class Admission:
             self._record_refused_identity(name, identity)
             raise LocalProtocolError(
                 f"participant {name!r} is {_describe_binding(binding)}, but this instance has another state, "
-                f"{identity[:8]}. Two states under one name would split its branches between them. Start the "
-                "participant on its own state (file, directory); a moved database needs raftcoord's tables too. If "
-                f"that state is lost for good, run `raftcoord participant replace {name} --as YOU`. For a staging "
-                "copy, run it only on the staging cluster"
+                f"{identity[:8]}. Start it on its own state (file, directory). After a move, or a migration such as "
+                "Alembic's, see 'The participant's tables are missing' in the manual. If that state is lost for good, "
+                f"run `raftcoord participant replace {name} --as YOU`, but for a staging copy only in staging"
             )
         self._awaited.pop(name, None)
         return identity

@@ -7,6 +7,8 @@
     a lost standby      The server keeps the session of each COMMIT that the participant gives up. No connection is used
                         until those commits have ended, so each thread leaves at most one such session.
 
+A connection is also refused if raftcoord's tables are missing.
+
 One query covers the first two. The others run only after it has found something, or after a COMMIT was given up.
 """
 
@@ -37,6 +39,14 @@ _STALLED_PAUSE_S: Final = 0.5
 """The time between new connections while commits are waiting (s). Every retry of every request would open one."""
 _UNKNOWN_VARIABLE: Final = "1193"
 """The error of a server that was built without Galera."""
+_DROP_ADVICE: Final = (
+    "A migration may have dropped it, as Alembic's autogenerate does; see 'The participant's tables are missing' in "
+    "the manual"
+)
+_MOVE_ADVICE: Final = (
+    "Correct the database's address. If you have moved the data, copy the rows of raftcoord_branches, and then those "
+    "of raftcoord_participants, replacing any new ones there"
+)
 
 
 class WrongDatabase(StorageError):
@@ -140,12 +150,12 @@ class ConnectionCheck:
 
     def run(self, session: DriverSession) -> None:
         """Check a connection outside a transaction. Raises WrongDatabase, DatabaseNotReady or the driver's errors."""
-        try:
-            self._check_state(session)
-        except SqlError as error:
-            if error.code not in NO_TABLE_CODES:
-                raise
-            self._refuse_other_place(session, f"a table of participant {self._name} is missing ({error})")
+        if missing := self._check_state_or_find_missing_table(session):
+            # This is raised outside the except block, because an error with a SqlError in its chain is not an outage.
+            self.trouble = f"a table of participant {self._name} is missing ({missing}). {_DROP_ADVICE}"
+            if not self._is_first_place(session):
+                self.trouble += f". Otherwise, this is not its database. {_MOVE_ADVICE}"
+            raise WrongDatabase(self.trouble)
         self._check_stalled_commits(session)
         self.trouble = ""
         self._paused_until = 0.0
@@ -154,6 +164,19 @@ class ConnectionCheck:
     def _read_identity(self, session: DriverSession) -> str:
         own = Records(self._name).read_state(session)
         return "" if own is None else own.identity
+
+    def _check_state_or_find_missing_table(self, session: DriverSession) -> SqlError | None:
+        try:
+            self._check_state(session)
+        except SqlError as error:
+            if error.code not in NO_TABLE_CODES:
+                raise
+            return error
+        return None
+
+    def _is_first_place(self, session: DriverSession) -> bool:
+        """Return whether ``session`` has reached the database that the participant started with."""
+        return self._place is not None and _read_place(session) == self._place
 
     def _check_state(self, session: DriverSession) -> None:
         last = self._last_commit
@@ -173,21 +196,15 @@ class ConnectionCheck:
         if identity == self._identity:
             return
         what = "has another identity for" if identity else "has no row for"
-        self._refuse_other_place(session, f"the table raftcoord_participants {what} participant {self._name}", identity)
-
-    def _refuse_other_place(self, session: DriverSession, why: str, identity: str = "") -> None:
-        """Raise WrongDatabase, unless the participant's state has vanished from the database that it started with."""
-        if self._place is not None and _read_place(session) == self._place:
+        why = f"the table raftcoord_participants {what} participant {self._name}"
+        if self._is_first_place(session):
             warn_once(
                 _log,
                 f"{why}. The participant continues, because test suites empty their tables. If this is not a test, "
                 "stop it, restore raftcoord_participants and raftcoord_branches, and run `raftcoord doctor --audit`",
             )
             return
-        self.trouble = (
-            f"{why}, so this is not its database. Correct the database's address. If you have moved the data, copy "
-            "the rows of raftcoord_branches, and then those of raftcoord_participants, replacing any new ones there"
-        )
+        self.trouble = f"{why}, so this is not its database. {_MOVE_ADVICE}"
         error = WrongDatabase(self.trouble)
         error.identity = identity
         raise error
