@@ -11,11 +11,15 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from raftcoord import testing
 from raftcoord.processes.ports import find_free_ports
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import new_database
+from tests.participants.seat_participant import rows
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
@@ -27,6 +31,28 @@ SECRET_KEY = "test"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "stock.db", "TEST": {"NAME": "test.db"}}}
 """
 ORDER = {"stock": {"item": "tea", "count": 2}}
+MORE_TESTS = """
+import gc
+
+from django.db import connections
+from django.db.models.signals import post_save
+
+gc.disable()  # the collector would close forgotten connections
+
+
+def read_replica(**_):
+    connections["replica"].cursor().execute("SELECT 1")
+
+
+post_save.connect(read_replica, Item)
+pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
+
+
+@pytest.mark.parametrize("number", range(5))
+def test_another_order(shop_client, number):
+    test_order_takes_stock(shop_client)
+    connections["replica"].close()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -68,6 +94,25 @@ def test_tests_of_the_guide_pass() -> None:
         tests.write("\n\nclass SecondTest(StockTest):\n    pass\n")
     assert "Ran 2 tests" in run("django", "test", "shop")
     assert "1 passed" in run("pytest", "-p", "no:django", "test_stock.py")
+
+
+def test_pytest_django_reuses_and_drops_its_database(postgresql: DatabaseServer) -> None:
+    """Django's pool has fewer connections than there are tests, and the participant also reads a replica."""
+    url = postgresql.create_database(name := new_database())
+    parts = urlsplit(url)
+    primary = {"ENGINE": "django.db.backends.postgresql", "NAME": name, "USER": parts.username}
+    primary |= {"HOST": parts.hostname, "PORT": str(parts.port)}
+    databases = {
+        "default": {**primary, "OPTIONS": {"pool": {"min_size": 1, "max_size": 4, "timeout": 10}}},
+        "replica": {**primary, "CONN_MAX_AGE": None, "TEST": {"MIRROR": "default"}},
+    }
+    Path("settings.py").write_text(f"{SETTINGS}DATABASES = {databases}")
+    with Path("test_shop.py").open("a") as tests:
+        tests.write(MORE_TESTS)
+    find_database = f"SELECT 1 FROM pg_database WHERE datname = 'test_{name}'"
+    for options in (["--reuse-db"], ["--reuse-db"], []):
+        assert "6 passed" in run("pytest", "-W", "error::pytest.PytestWarning", *options, "test_shop.py")
+        assert bool(rows(url, find_database)) == bool(options)
 
 
 @pytest.mark.parametrize("table", ["shop_item", "items"], ids=["management command", "lifespan"])
