@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from contextvars import ContextVar
@@ -202,3 +203,19 @@ def test_connection_that_the_pool_has_replaced_is_checked(url: str, postgresql: 
     event.listen(engine, "do_connect", lambda _, __, ___, given: given.update(dbname=other.rpartition("/")[2]))
     with pytest.raises(WrongDatabase, match="another identity"):
         shop.prepare(TxId.new(), None)
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_connection_in_the_pool_is_closed_before_a_fork(url: str, start: Start) -> None:
+    engine = create_engine(url)
+    closed = []
+    event.listen(engine, "close", lambda driver, record: closed.append(driver))
+    shop = start(engine, lambda _: None)
+    order(shop)
+    closed.clear()
+    if (child := os.fork()) == 0:
+        os._exit(0)
+    os.waitpid(child, 0)
+    assert len(closed) == 1
+    order(shop)
