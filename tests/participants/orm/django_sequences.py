@@ -81,12 +81,12 @@ def configure(url: str, engine: str) -> None:
 
 
 class Shop:
-    """Performs calls, and records what they and a view observe in ``events``."""
+    """Performs calls, and records their reads and those of a view in ``events``."""
 
     def __init__(self, url: str) -> None:
-        from cachalot.signals import post_invalidation
+        from cachalot.signals import post_invalidation  # type: ignore[import-untyped]
 
-        class Item(models.Model):
+        class Item(models.Model):  # type: ignore[misc]
             amount = models.IntegerField()
 
             class Meta:

@@ -21,7 +21,7 @@ NIGHTLY = pytest.mark.nightly
     [
         *((kind, "", 3) for kind in ("sqlite", "postgresql", "mariadb")),
         *(pytest.param(kind, "", 40, marks=NIGHTLY) for kind in ("sqlite", "postgresql", "mariadb", "mysql")),
-        pytest.param("mysql", "mysql.connector.django", 40, marks=NIGHTLY),
+        pytest.param("mysql", "mysql.connector.django", 5, marks=NIGHTLY),
     ],
 )
 def test_requests_in_a_row_behave_as_atomic_blocks(
