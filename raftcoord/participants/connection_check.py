@@ -201,7 +201,7 @@ class ConnectionCheck:
             warn_once(
                 _log,
                 f"{why}. The participant continues, because test suites empty their tables. If this is not a test, "
-                "stop it, restore raftcoord_participants and raftcoord_branches, and run `raftcoord doctor --audit`",
+                "stop it, and see 'The participant's tables are missing' in the manual",
             )
             return
         self.trouble = f"{why}, so this is not its database. {_MOVE_ADVICE}"
