@@ -373,6 +373,28 @@ def test_broken_connection_of_another_alias_is_replaced(shop: Shop) -> None:
 
 
 @only_django
+@needs_server
+def test_persistent_alias_survives_a_failure_of_the_participants_connection(shop: Shop) -> None:
+    from django.db import connections
+
+    drivers = []
+
+    def reserve(db: Any) -> None:
+        service.run(connections["persistent"], "SELECT 1")
+        drivers.append(connections["persistent"].connection)
+        if len(drivers) == 2:
+            db.connection.close()
+            service.run(db, "SELECT 1")
+
+    service.make_adapter(URL, "persistent")
+    connections.settings["persistent"]["CONN_MAX_AGE"] = None
+    participant = shop.create(reserve=reserve)
+    for _ in range(3):
+        shop.order(participant)
+    assert all(each is drivers[0] for each in drivers)
+
+
+@only_django
 def test_function_that_marks_its_transaction_for_rollback_is_refused(shop: Shop) -> None:
     from django.db import transaction
 

@@ -10,8 +10,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 import sqlalchemy as sa
+from psycopg_pool import ConnectionPool
 from sqlalchemy import event
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, sessionmaker
@@ -219,3 +221,63 @@ def test_connection_in_the_pool_is_closed_before_a_fork(url: str, start: Start) 
     os.waitpid(child, 0)
     assert len(closed) == 1
     order(shop)
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
+def test_connection_returns_to_the_pool_of_psycopg_as_it_was(url: str, start: Start) -> None:
+    pytest.importorskip("psycopg_pool", minversion="3.3", reason="earlier releases lack close_returns")
+    with ConnectionPool(url, min_size=1, max_size=1, open=True, close_returns=True) as pool:
+        engine = sa.create_engine("postgresql+psycopg://", poolclass=sa.NullPool, creator=pool.getconn)
+        start(engine, lambda session: None)
+        with pool.connection() as connection:
+            assert connection.execute("SELECT 1").fetchone() == (1,)
+            assert not connection.autocommit
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
+def test_slow_reconnection_leaves_other_sockets_alone(url: str, start: Start) -> None:
+    """The pool closes the old socket, whose number the application's next connection receives."""
+    engine = create_engine(url, pool_pre_ping=True)
+    shop = start(engine, lambda session: None)
+    order(shop)
+    driver_session = shop._sessions._local.session
+    driver_session.answer_s = 0.05
+    with ExitStack() as stack:
+        admin = stack.enter_context(psycopg.connect(url, autocommit=True))
+        admin.execute("SELECT pg_terminate_backend(%s, 5000)", [driver_session.connection.info.backend_pid])
+        opened = []
+
+        @event.listens_for(engine, "do_connect", once=True)
+        def connect_slowly(*_: object) -> None:
+            opened.append(stack.enter_context(psycopg.connect(url, autocommit=True)))
+            admin.execute("SELECT pg_sleep(1)")
+
+        order(shop)
+        assert opened[0].execute("SELECT 1").fetchone() == (1,)
+
+
+_held: ContextVar[bool] = ContextVar("held", default=False)
+
+
+def reset_token(engine: sa.Engine) -> None:
+    event.listen(engine, "checkout", lambda driver, record, proxy: record.info.update(token=_held.set(True)))
+    event.listen(engine, "checkin", lambda driver, record: driver and _held.reset(record.info.pop("token")))
+
+
+def leave_transaction_open(engine: sa.Engine) -> None:
+    event.listen(engine, "checkin", lambda driver, record: driver and driver.cursor().execute("SELECT 1"))
+
+
+def retire_connection(engine: sa.Engine) -> None:
+    event.listen(engine, "checkin", lambda driver, record: driver and record.invalidate())
+
+
+@pytest.mark.parametrize("kind", ["postgresql"])
+@pytest.mark.parametrize("listen", [reset_token, leave_transaction_open, retire_connection])
+def test_checkin_listener_causes_no_error(
+    url: str, listen: Callable[[sa.Engine], None], start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg2:"))
+    listen(engine)
+    order(start(engine, lambda session: session.execute(sa.text("SELECT 1"))))
+    assert [each for each in caplog.records if each.levelno >= logging.ERROR] == []
