@@ -73,7 +73,7 @@ def configure(url: str, engine: str) -> None:
         "PORT": parts.port or "",
         "CONN_MAX_AGE": None,
         "CONN_HEALTH_CHECKS": True,
-        "OPTIONS": {"transaction_mode": "IMMEDIATE"} if backend == "sqlite3" else {},
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"} if backend == "sqlite3" and django.VERSION >= (5, 1) else {},
     }
     pymysql.install_as_MySQLdb()
     settings.configure(INSTALLED_APPS=["cachalot"], CACHALOT_DATABASES=["default"], DATABASES={"default": database})
