@@ -1,4 +1,4 @@
-"""Checks what has happened to a participant's database, before a new connection is used.
+"""Checks a new connection before a participant uses it, because the database may have changed.
 
     another database    The participant's row is missing, or has another identity. The abort of a reservation would be
                         acknowledged there without ``cancel``, so the connection is refused.
