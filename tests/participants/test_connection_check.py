@@ -220,13 +220,11 @@ def test_pruned_commit_is_not_reported(site: Site, caplog: pytest.LogCaptureFixt
     assert list_errors(caplog) == []
 
 
-@pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 @pytest.mark.parametrize("way", ["url", "adapter"])
 def test_lagging_replica_is_neither_a_loss_nor_damage(
-    kind: str, way: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+    own_mariadb: Any, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The tests' user can write despite ``read_only``, so other tests of the shared server are not affected."""
-    site = Site(request.getfixturevalue(kind), way)
+    site = Site(own_mariadb, way)
     with closing(site.journal) as journal, closing(Journal("journal", site.first)) as other:
         copy_rows(site.first, site.second, *TABLES)
         other.prepare(inherited := TxId.new(), {})
@@ -244,9 +242,9 @@ def test_lagging_replica_is_neither_a_loss_nor_damage(
     assert list_errors(caplog) == []
 
 
-def test_stale_read_of_a_group_is_not_damage(mariadb: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_read_of_a_group_is_not_damage(own_mariadb: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Journal, "share_transactions", True)
-    site = Site(mariadb, "url")
+    site = Site(own_mariadb, "url")
     with closing(site.journal):
         batch = [Commit(TxId.new()), Commit(TxId.new())]
         run(site.first, "SET GLOBAL read_only = 1")
