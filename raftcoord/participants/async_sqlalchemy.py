@@ -1,0 +1,182 @@
+"""The part of SqlAlchemyDatabase for an ``async_sessionmaker``.
+
+The participant's threads stay synchronous. Each statement and each of the user's functions runs in one event loop,
+while its thread waits. In a web server this is the server's loop, to which the application's other clients belong.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from sqlalchemy import event
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+
+from raftcoord._internal.user_code import await_result, name_of, run_in_loop
+from raftcoord.databases.programs import ConnectionLost
+from raftcoord.databases.session import DriverSession
+from raftcoord.databases.timeouts import statement_timeout
+from raftcoord.errors import ConfigError
+from raftcoord.participants.async_drivers import SESSIONS
+from raftcoord.participants.connections import STATEMENT_TIMEOUT_S
+from raftcoord.participants.dispatch import Replies
+from raftcoord.participants.orm import QueryInterrupted
+from raftcoord.participants.sqlalchemy import _SqlAlchemyConnection, translate_errors
+
+_LOOP_CHECK_S: Final = 0.2
+"""How often a waiting thread checks that the loop is still running (s)."""
+_LOOP_STOPPED: Final = "the event loop that called serve_in_thread is not running"
+
+_T = TypeVar("_T")
+
+
+def find_async_engine(factory: Any) -> AsyncEngine:
+    """Return the only engine of the sessions. Raises ConfigError unless they also accept a connection instead."""
+    engine = factory.kw.get("bind")
+    if not isinstance(engine, AsyncEngine) or engine.dialect.driver not in SESSIONS:
+        raise ConfigError(
+            f"asynchronous sessions must be bound to an engine from create_async_engine, for {', '.join(SESSIONS)}"
+        )
+    other = engine.execution_options()
+    is_obedient = False
+    with suppress(Exception):
+        is_obedient = factory(bind=other).get_bind() is other.sync_engine
+    if not is_obedient or factory.kw.get("binds"):
+        raise ConfigError(
+            "these sessions choose their own connection, outside the branch's transaction; pass a plain "
+            "async_sessionmaker(engine), and use the session that each function receives"
+        )
+    return engine
+
+
+class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
+    """One thread's connection, which belongs to ``loop``. If that is None, it belongs to a shared background loop."""
+
+    def __init__(self, make_session: Any, loop: asyncio.AbstractEventLoop | None) -> None:
+        if loop is None or loop is asyncio._get_running_loop():  # a function that reads its participant blocks its loop
+            loop = run_in_loop(None, await_result(asyncio.get_running_loop))
+        self._loop: asyncio.AbstractEventLoop = loop
+        self._async_engine: AsyncEngine = make_session.kw["bind"]
+        self._runner = AsyncSession()  # its run_sync is the public way to call synchronous code that awaits
+        # The tasks share context variables as the synchronous adapter's calls do.
+        self._checkout_context = copy_context()
+        self._context = self._checkout_context
+        self._driver_session: DriverSession | None = None
+        self._is_interrupted = False
+        self._run(partial(super().__init__, self._async_engine.sync_engine, make_session))
+        event.listen(self._pool, "invalidate", self._record_invalidation)
+
+    def _record_invalidation(self, driver: object, record: object, error: BaseException | None) -> None:
+        self._is_interrupted |= isinstance(error, asyncio.CancelledError | TimeoutError)
+
+    def _start(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
+        """Run ``work`` in a new task. If the task is cancelled, the future raises ConnectionLost."""
+        future: Future[_T] = Future()
+        context = self._context
+        tasks: list[asyncio.Task[None]] = []  # the loop keeps only weak references
+
+        async def run() -> None:
+            try:
+                future.set_result(await work())
+            except (asyncio.CancelledError, GeneratorExit):
+                raise
+            except BaseException as error:  # SystemExit would stop the server's loop
+                future.set_exception(error)
+
+        def on_done(task: object) -> None:
+            tasks.clear()
+            if not future.done():
+                future.set_exception(ConnectionLost("the event loop has cancelled the participant's task"))
+
+        def create_task() -> None:
+            tasks.append(self._loop.create_task(run(), name="raftcoord participant", context=context))
+            tasks[0].add_done_callback(on_done)
+
+        try:
+            self._loop.call_soon_threadsafe(create_task)
+        except RuntimeError:
+            raise ConnectionLost(_LOOP_STOPPED) from None
+        return future
+
+    def _wait(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        """Run ``work`` in the loop, and return its result. Raises ConnectionLost if the loop stops."""
+        if self._loop.is_running():
+            future = self._start(work)
+            while self._loop.is_running() and not wait([future], _LOOP_CHECK_S).done:
+                pass
+            if future.done():
+                return future.result()
+        raise ConnectionLost(_LOOP_STOPPED)
+
+    def _run(self, work: Callable[[], _T]) -> _T:
+        if asyncio._get_running_loop() is self._loop:  # an outer call has entered the loop
+            return work()
+        return self._wait(lambda: self._runner.run_sync(lambda _: work()))
+
+    def make_driver_session(self) -> DriverSession:
+        if self._driver_session is None:
+            self._driver_session = SESSIONS[self._engine.dialect.driver](self.driver, self._engine, self._run)
+        return self._driver_session
+
+    def _check_out(self, driver_session: DriverSession) -> bool:
+        return self._run(partial(super()._check_out, driver_session))
+
+    def _check_in(self, driver_session: DriverSession) -> None:
+        self._context = self._checkout_context
+        self._run(partial(super()._check_in, driver_session))
+
+    def _commit_for_listeners(self, driver_session: DriverSession) -> None:
+        self._run(partial(super()._commit_for_listeners, driver_session))
+
+    def _serve_and_check_in(self, driver_session: DriverSession, work: Callable[[], Replies]) -> Replies:
+        self._context = self._checkout_context.copy()
+        replies = super()._serve_and_check_in(driver_session, work)
+        if getattr(driver_session, "needs_replacement", False):
+            self.close()
+        return replies
+
+    def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        try:
+            with translate_errors():
+                return self._wait(lambda: self._call_and_commit(function, *arguments, **keywords))
+        except Exception as error:
+            if self._is_interrupted and not isinstance(error, ConnectionLost):
+                raise QueryInterrupted(
+                    f"{name_of(function)} has cancelled one of its queries, for example with asyncio.timeout, so "
+                    "SQLAlchemy has closed its connection"
+                ) from error
+            raise
+
+    async def _call_and_commit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        connection = AsyncConnection(self._async_engine, self._connection)
+        session = self._make_session(bind=connection, join_transaction_mode="create_savepoint")
+        try:
+            result = await await_result(function, session, *arguments, **keywords)
+            await session.commit()
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            raise RuntimeError(f"{name_of(function)} raised CancelledError") from error  # from one of its own tasks
+        finally:
+            with suppress(DBAPIError):  # it would hide a deadlock, and raftcoord's next statement fails too
+                await session.close()
+            session.sync_session.bind = None  # a task that outlives the function must not share the connection
+        return result
+
+    def close(self) -> None:
+        close_in_loop = partial(self._runner.run_sync, lambda _: super(AsyncSqlAlchemyConnection, self).close())
+        driver_session = self._driver_session
+        with suppress(ConnectionLost):
+            if driver_session is None or not self._loop.is_running() or asyncio._get_running_loop() is self._loop:
+                self._start(close_in_loop)
+            else:
+                with statement_timeout(driver_session, STATEMENT_TIMEOUT_S):
+                    self._wait(close_in_loop)
+        if driver_session is not None:
+            driver_session.close()
