@@ -7,7 +7,7 @@ for a participant's connection, such as its time limits, from the synchronous se
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -52,8 +52,11 @@ class _BlockingSession(DriverSession):
         return self._fileno < 0 or self._inner.is_closed()
 
     def execute(self, statement: Statement) -> Result:
-        result: Result = self._run_in_loop(lambda: self._adapter.run_async(lambda _: self._inner.execute(statement)))
+        result: Result = self._wait(lambda: self._inner.execute(statement))
         return result
+
+    def _wait(self, work: Callable[[], Awaitable[Any]]) -> Any:
+        return self._run_in_loop(lambda: self._adapter.run_async(lambda _: work()))
 
     def close(self) -> None:
         """Shut the socket down, which works even if the loop has stopped."""
@@ -74,6 +77,15 @@ class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
 
     def _new_cursor(self) -> Any:
         return self._inner._new_cursor()
+
+    def execute(self, statement: Statement) -> Result:
+        if statement.reads:
+            return super().execute(statement)
+        return MariaDbSyncSession.execute(self, statement)
+
+    def _execute(self, statement: Statement) -> Result:
+        """Use no cursor, because that would report the server's notes, such as "table already exists", as warnings."""
+        return Result([], None, self._wait(lambda: self.connection.query(statement.sql)))
 
     def combine_statements(self) -> None:
         """Do nothing, because the asynchronous sessions send no compound statements."""

@@ -162,7 +162,7 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise
-            raise RuntimeError(f"{name_of(function)} raised CancelledError") from error  # from one of its own tasks
+            raise RuntimeError(f"{name_of(function)} raised CancelledError") from error  # it awaited a cancelled task
         finally:
             with suppress(DBAPIError):  # it would hide a deadlock, and raftcoord's next statement fails too
                 await session.close()
