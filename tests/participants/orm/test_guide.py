@@ -93,7 +93,8 @@ def test_tests_of_the_guide_pass() -> None:
     with Path("shop/tests.py").open("a") as tests:
         tests.write("\n\nclass SecondTest(StockTest):\n    pass\n")
     assert "Ran 2 tests" in run("django", "test", "shop")
-    assert "1 passed" in run("pytest", "-p", "no:django", "test_stock.py")
+    for name in ("test_stock.py", "test_async_stock.py", "test_flask_stock.py"):
+        assert "1 passed" in run("pytest", "-p", "no:django", name)
 
 
 def test_pytest_django_reuses_and_drops_its_database(postgresql: DatabaseServer) -> None:
@@ -115,11 +116,19 @@ def test_pytest_django_reuses_and_drops_its_database(postgresql: DatabaseServer)
         assert bool(rows(url, find_database)) == bool(options)
 
 
-@pytest.mark.parametrize("table", ["shop_item", "items"], ids=["management command", "lifespan"])
-def test_service_sells_its_stock(table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("stack", ["django", "sqlalchemy", "fastapi", "flask"])
+def test_service_sells_its_stock(stack: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (port,) = find_free_ports(1)
-    command = ["django", "serve_stock"] if table == "shop_item" else ["uvicorn", "app:app", f"--port={port}"]
-    with closing(sqlite3.connect("stock.db")) as database, testing.cluster() as cluster, cluster.client() as client:
+    command = {
+        "django": ["django", "serve_stock"],
+        "sqlalchemy": ["serve_stock"],
+        "fastapi": ["uvicorn", "fastapi_app:app", f"--port={port}"],
+        "flask": ["gunicorn", "wsgi:app", f"--bind=127.0.0.1:{port}"],
+    }[stack]
+    table = "shop_item" if stack == "django" else "items"
+    path = Path("instance/stock.db" if stack == "flask" else "stock.db")
+    path.parent.mkdir(exist_ok=True)
+    with closing(sqlite3.connect(path)) as database, testing.cluster() as cluster, cluster.client() as client:
         database.execute(f"CREATE TABLE {table} AS SELECT 'tea' AS name, 3 AS free, 0 AS held")
         monkeypatch.setenv("RAFTCOORD_CONFIG", str(cluster.config.path))
         with running(*command):
