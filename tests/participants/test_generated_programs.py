@@ -21,6 +21,7 @@ DEFAULT_ROWS = (
     "postgresql/pg8000/url",
     "mariadb/mysql-connector/connect_with",
     "mariadb/mysql-connector-pure/connect_with",
+    "mariadb/asyncmy/async",
 )
 """The sample of the table of drivers. The first test and those in ``orm`` cover the default drivers."""
 PROGRAMS_PER_ROW = 24

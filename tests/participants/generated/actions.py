@@ -85,6 +85,10 @@ class Database:
 
     # -- the operations that an ORM replaces
 
+    def adapt(self, kind: type) -> type:
+        """Return the participant's class in the form that ``target`` requires."""
+        return kind
+
     def _run(self, connection: Any, sql: str) -> list[Any]:
         return run(connection, sql)
 
@@ -116,7 +120,7 @@ class Database:
                 ((count,),) = self._run(connection, sql) if action is Action.READ else run(self.observer, sql)
                 call.seen.append((action, count))
             case Action.LEAVE_CURSOR:
-                self._leave_cursor(self.get_driver(connection))
+                self._leave_cursor(connection)
             case Action.VIOLATION:
                 self._catch(connection, "INSERT INTO locks VALUES (0, 0)")
             case Action.LOCK_TIMEOUT:
@@ -133,6 +137,7 @@ class Database:
 
     def _leave_cursor(self, connection: Any) -> None:
         """Only PyMySQL streams the rows, because MariaDB's other drivers would refuse the next statement."""
+        connection = self.get_driver(connection)
         if isinstance(connection, pymysql.Connection):
             cursor = connection.cursor(pymysql.cursors.SSCursor)
         elif hasattr(connection, "unread_result"):  # mysql-connector

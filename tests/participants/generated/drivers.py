@@ -1,6 +1,6 @@
 """The table of drivers: each row combines a database, a driver, the source of its connections, and tracing.
 
-Participants use only synchronous drivers. A row's name looks like ``mariadb/pymysql/connect_with/traced``.
+A row's name looks like ``mariadb/pymysql/connect_with/traced`` or ``postgresql/asyncpg/async``.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ class Source(StrEnum):
     CONNECT_WITH = "connect_with"
     SQLALCHEMY = "sqlalchemy"
     DJANGO = "django"
+    ASYNC = "async"
+    FLASK = "flask"
+    SCOPED = "scoped"
 
 
 class Driver(NamedTuple):
@@ -50,6 +53,15 @@ DRIVERS = (
     Driver("mysql-connector", "mysql.connector", "mysql:MySQLInstrumentor", _MARIADB, lacks=(Source.URL,)),
     Driver("mysql-connector-pure", "mysql.connector", "mysql:MySQLInstrumentor", _MARIADB),
 )
+ASYNC_DRIVERS = (
+    Driver("aiosqlite", "aiosqlite", "", ("sqlite",)),
+    Driver("asyncpg", "asyncpg", "", _POSTGRESQL),
+    Driver("psycopg", "psycopg", "", _POSTGRESQL),
+    Driver("aiomysql", "aiomysql", "", _MARIADB),
+    Driver("asyncmy", "asyncmy", "", _MARIADB),
+)
+_SCOPED_DRIVERS = ("sqlite3", "psycopg", "psycopg2", "pymysql")
+"""A sample is enough for scoped sessions, because they use the same connections as a plain sessionmaker."""
 
 
 class Row(NamedTuple):
@@ -96,14 +108,18 @@ def _can_import(module: str) -> bool:
 
 
 def _list_rows() -> list[Row]:
-    return [
+    rows = [
         Row(database, driver, source, is_traced)
         for driver in DRIVERS
         for database in driver.databases
-        for source in Source
+        for source in (Source.URL, Source.CONNECT_WITH, Source.SQLALCHEMY, Source.DJANGO)
         if source not in driver.lacks
         for is_traced in (False, True)
     ]
+    scoped = [driver for driver in DRIVERS if driver.name in _SCOPED_DRIVERS]
+    for source, drivers in (Source.ASYNC, ASYNC_DRIVERS), (Source.FLASK, scoped), (Source.SCOPED, scoped):
+        rows += [Row(database, driver, source, is_traced=False) for driver in drivers for database in driver.databases]
+    return rows
 
 
 ROWS = {row.name: row for row in _list_rows()}

@@ -76,7 +76,7 @@ def judge(database: Database, program: Program, setup: Setup) -> list[Finding]:
     trial = Trial(database, program, setup)
     declared = {"share_transactions": True} if setup.shares else {}
     kind = type("Generated", (Step if setup.is_step else Participant,), {"trial": trial, **declared})
-    with closing(kind("generated", database.target)) as participant:
+    with closing(database.adapt(kind)("generated", database.target)) as participant:
         trial.send_requests(participant)
         return trial.check()  # before the connections close, which would hide an open transaction
 

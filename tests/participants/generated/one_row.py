@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import pkgutil
 import sys
@@ -23,7 +24,7 @@ from tests.participants.generated.drivers import ROWS, Driver, Row, Source
 from tests.participants.generated.judge import LISTED_DIFFERENCE, SETUPS, judge
 from tests.participants.generated.programs import generate
 from tests.participants.orm.generated import OrmDatabase
-from tests.participants.orm.services import DjangoService, SqlAlchemyService
+from tests.participants.orm.services import create_service
 
 
 def connect(driver: Driver, url: str) -> Any:
@@ -64,13 +65,12 @@ def trace(driver: Driver, url: str) -> None:
 
 def open_database(row: Row, url: str) -> Database:
     """Create the tables. The observer and the rival connect first, and so use the default driver without tracing."""
-    is_orm = row.source in (Source.DJANGO, Source.SQLALCHEMY)
+    is_orm = row.source not in (Source.URL, Source.CONNECT_WITH)
     database = OrmDatabase(row.database, url) if is_orm else Database(row.database, url)
     if row.is_traced:
         trace(row.driver, url)
     if isinstance(database, OrmDatabase):
-        service = DjangoService if row.source is Source.DJANGO else SqlAlchemyService
-        database.connect_through(service(url, row.driver.name))
+        database.connect_through(create_service(row.source, url, row.driver.name))
     elif row.source is Source.CONNECT_WITH:
         raftcoord.connect_with(url, lambda: connect(row.driver, url))
     else:
@@ -81,20 +81,23 @@ def open_database(row: Row, url: str) -> Database:
 def check_driver(row: Row, database: Database) -> None:
     """Check that the functions receive a connection of the row's driver, so that no row tests another one."""
     modules = []
+    loops = []
 
     class Probe(DatabaseParticipant):
         def reserve(self, connection: Any, payload: Any) -> None:
             modules.append(database.get_driver(connection).__class__.__module__)
+            loops.append(asyncio._get_running_loop())
 
         def confirm(self, connection: Any, payload: Any) -> None: ...
 
         def cancel(self, connection: Any, payload: Any) -> None: ...
 
-    with closing(Probe("probe", database.target)) as probe:
+    with closing(database.adapt(Probe)("probe", database.target)) as probe:
         probe.prepare(TxId.new(), None)
     (module,) = modules
     assert module.partition(".")[0] == row.driver.module.partition(".")[0], module
     assert module.endswith("_cext") == (row.driver.name == "mysql-connector"), module
+    assert (loops != [None]) == (row.source is Source.ASYNC), loops
 
 
 def main(row: Row, url: str, seed: int, count: int) -> None:

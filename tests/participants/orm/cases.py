@@ -45,7 +45,7 @@ pytestmark = [
 ]
 needs_server = pytest.mark.skipif(KIND == "sqlite", reason="it needs a server")
 only_django = pytest.mark.skipif(ORM != "django", reason="it concerns Django")
-only_sqlalchemy = pytest.mark.skipif(ORM != "sqlalchemy", reason="it concerns SQLAlchemy")
+only_sqlalchemy = pytest.mark.skipif(ORM == "django", reason="it concerns SQLAlchemy")
 
 
 @pytest.fixture(scope="module")
@@ -83,6 +83,8 @@ class Shop:
 
         methods = {name: as_method(functions.get(name, lambda _: None)) for name in ("reserve", "confirm", "cancel")}
         kind = type("Stock", (DatabaseParticipant,), {**methods, "concurrency": concurrency})
+        if not isinstance(target, str):
+            kind = service.adapt(kind)
         return self._stack.enter_context(closing(kind("stock", target or service.make_adapter(URL))))
 
     def send(self, participant: DatabaseParticipant, request: Request) -> object:
@@ -180,8 +182,7 @@ def test_function_behaves_as_in_a_plain_transaction(shop: Shop, function: Functi
     participant = shop.create(reserve=function)
     has_succeeded = False
     with suppress(Exception):
-        with service.plain_transaction() as db:
-            function(db)
+        service.run_plainly(function)
         has_succeeded = True
     plain = shop.list_items()
     shop.reset()
@@ -266,7 +267,9 @@ def test_requests_continue_after_the_server_has_closed_the_connection(shop: Shop
 
 @pytest.mark.skipif(KIND == "sqlite" or VARIANT in ("pool", "pooler"), reason="it needs a direct connection")
 def test_unreachable_database_is_an_outage_with_the_error_of_the_driver(shop: Shop) -> None:
-    with pytest.raises(StorageError, match="refused") as raised:
+    # The asynchronous drivers have their own words for a refused connection.
+    text = "refused|Connect call failed|Can't connect to MySQL" if ORM == "async" else "refused"
+    with pytest.raises(StorageError, match=text) as raised:
         shop.create(service.make_adapter(URL.replace(f":{urlsplit(URL).port}/", f":{CLOSED_PORT}/")))
     assert is_outage(raised.value)
 
@@ -324,7 +327,10 @@ def test_round_trips(shop: Shop) -> None:
     exceptions = {("sqlalchemy", "psycopg2"): 8, ("django", "repeatable read"): 6}
     if KIND == "mysql":  # at REPEATABLE READ, a prepare begins with a lookup, and MySQL cannot combine statements
         exceptions["sqlalchemy", ""] = 5
-    assert more <= exceptions.get((ORM, VARIANT), 4)
+    if ORM == "async":  # only psycopg combines raftcoord's statements
+        assert more <= {"psycopg": 5, "asyncpg": 14, "aiomysql": 10, "asyncmy": 10}[service.engine.dialect.driver]
+    else:  # scoped sessions need as many as plain ones
+        assert more <= exceptions.get(("django" if ORM == "django" else "sqlalchemy", VARIANT), 4)
 
 
 # -- Django
@@ -461,7 +467,8 @@ def test_participant_connects_while_the_pool_is_full(shop: Shop) -> None:
     adapter = service.make_adapter(URL)
     with ExitStack() as requests:
         for _ in range(15):  # SQLAlchemy's default limit
-            requests.enter_context(service.engine.connect())
+            connection = service.stack.run(service.engine.connect)
+            requests.callback(service.stack.run, connection.close)
         assert shop.order(shop.create(adapter))
 
 

@@ -2,8 +2,9 @@
 
     python -m tests.participants.orm.sequences sqlalchemy sqlite postgresql mariadb mysql --count 200
 
-This module does not depend on an ORM. ``sequences_ORM.py`` has a class ``Application`` with the members of the protocol
-below. To judge another release, put its source first: ``PYTHONPATH=RELEASE:RELEASE/cli:. python -P -m ...``.
+This module does not depend on an ORM. ``sequences_sqlalchemy.APPLICATIONS`` has a class with the members of the
+protocol below for each stack. To judge another release, put its source first:
+``PYTHONPATH=RELEASE:RELEASE/cli:. python -P -m ...``.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ import logging
 import random
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
@@ -69,7 +70,10 @@ class Application(Protocol):
 
     def make_adapter(self) -> Any: ...
 
-    def plain_transaction(self) -> AbstractContextManager[Any]: ...
+    def adapt(self, kind: type) -> type:
+        """Return the participant's class in the form that the adapter requires."""
+
+    def run_plainly(self, function: Callable[[Any], object]) -> None: ...
 
     def perform(self, db: Any, action: str, number: int) -> None: ...
 
@@ -122,7 +126,7 @@ def _run_in_participant(application: Application, calls: tuple[Call, ...]) -> Ou
         return reply
 
     accepted = []
-    with closing(Shop("shop", application.make_adapter())) as shop:
+    with closing(application.adapt(Shop)("shop", application.make_adapter())) as shop:
         for number, call in enumerate(calls):
             if call.before == "lose the connection":
                 application.lose_connection()
@@ -138,8 +142,7 @@ def _run_in_participant(application: Application, calls: tuple[Call, ...]) -> Ou
 def _run_plainly(application: Application, calls: tuple[Call, ...], skipped: set[int]) -> Outcome:
     def attempt(number: int, call: Call) -> bool:
         try:
-            with application.plain_transaction() as db:
-                _call(application, db, call, number)
+            application.run_plainly(lambda db: _call(application, db, call, number))
         except (VoteNo, KeyError):
             return False
         return True
@@ -198,15 +201,16 @@ def _new_database(name: str) -> Iterator[str]:
 
 
 def main() -> int:
+    applications = import_module("tests.participants.orm.sequences_sqlalchemy").APPLICATIONS  # it imports this module
     parser = argparse.ArgumentParser(description="Compare sequences of requests with plain transactions.")
-    parser.add_argument("orm")
+    parser.add_argument("stack", choices=applications)
     parser.add_argument("databases", nargs="+", choices=["sqlite", "postgresql", "mariadb", "mysql"])
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=100, help="the number of sequences")
     parser.add_argument("--show", type=int, default=3, help="how many differences to print for each database")
     options = parser.parse_args()
     logging.disable(logging.CRITICAL)  # the functions fail on purpose
-    kind = import_module(f"tests.participants.orm.sequences_{options.orm}").Application
+    kind = applications[options.stack]
     print(f"raftcoord from {Path(raftcoord.__file__).parent}")
     status = 0
     for name in options.databases:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from typing import Any, ClassVar
 
@@ -13,8 +12,8 @@ import sqlalchemy as sa
 from sqlalchemy import event, orm
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 
-from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from tests.participants.orm.sequences import Call, Sequence
+from tests.participants.orm.stacks import AsyncStack, FlaskStack, ScopedStack, Stack
 
 POOLS: dict[str, dict[str, Any]] = {
     "default pool": {},
@@ -28,6 +27,8 @@ LISTENERS = ("connect", "checkout", "reset", "checkin", "engine_connect", "begin
 _DRIVERS = {"postgresql": "postgresql+psycopg", "sqlite": "sqlite"}
 _MARKS = ("tenant", "checkout", "engine_connect", "begin", "after_begin")
 """The names of values that functions and listeners store in the database's session."""
+_LEAVING_ACTIONS = ("another session of the factory commits", "commit after remove()")
+"""The uses of a scoped session whose writes would stay after a refusal."""
 
 _tenant = ContextVar("tenant", default="")
 
@@ -56,11 +57,16 @@ class Application:
         "a joined session must commit": Sequence(("default pool",), (Call("joined session only flushes"),)),
         "a caught lock timeout skips its write": Sequence(("default pool",), (Call("catch a lock timeout"),)),
     }
-    MAY_BE_REFUSED = ("second session rolls back first",)
+    MAY_BE_REFUSED = ("second session rolls back first", *_LEAVING_ACTIONS)
+    STACK: ClassVar[type[Stack]] = Stack
+    DRIVER = ""
+    """SQLAlchemy's name for the driver, or "" for the stack's default."""
 
-    @staticmethod
-    def choose(rng: random.Random) -> tuple[tuple[str, ...], list[str]]:
+    @classmethod
+    def choose(cls, rng: random.Random) -> tuple[tuple[str, ...], list[str]]:
         pool = rng.choice(["default pool", *POOLS])
+        if pool == "SingletonThreadPool" and cls.STACK is AsyncStack:  # SQLAlchemy refuses this combination
+            pool = "default pool"
         listeners = [each for each in LISTENERS if rng.random() < 0.35]
         if pool == "pool_recycle":  # its time of 0 rules out the second checkout that these listeners need
             listeners = [each for each in listeners if each not in ("checkout", "engine_connect")]
@@ -71,12 +77,20 @@ class Application:
             actions.append("tenant in a context variable")
         if pool not in ("StaticPool", "SingletonThreadPool"):  # their plain sessions share one transaction
             actions += ["second session rolls back", "second session rolls back first"]
+        if issubclass(cls.STACK, ScopedStack):
+            actions += _LEAVING_ACTIONS
         return (pool, *listeners), actions
 
     def __init__(self, url: str, features: tuple[str, ...]) -> None:
         self._admin = create_engine(url, poolclass=sa.NullPool)
-        self._engine = create_engine(url, **POOLS[features[0]])
-        self._sessions = orm.sessionmaker(self._engine)
+        self._stack = self.STACK()
+        self._stack.connect(url, self.DRIVER, **POOLS[features[0]])
+        self.make_adapter = self._stack.make_adapter
+        self.adapt = self._stack.adapt
+        self.run_plainly = self._stack.run_plainly
+        self._engine = self._stack.engine
+        self._sessions = self._stack.sessions
+        assert self._engine.dialect.is_async == (self.STACK is AsyncStack)
         self._kind = self._engine.dialect.name
         self._schema = f"{self._engine.url.database}_acme" if self._kind == "mysql" else "acme"
         self._last_connection: int | None = None
@@ -89,8 +103,8 @@ class Application:
 
     def _set_up_sqlite(self, driver: Any, record: object) -> None:
         driver.isolation_level = None  # SQLAlchemy's recipe, without which a plain savepoint can commit
-        driver.execute("PRAGMA journal_mode = WAL")
-        driver.execute("ATTACH ? AS acme", [f"{self._engine.url.database}.acme"])
+        run(driver, "PRAGMA journal_mode = WAL")
+        run(driver, f"ATTACH '{self._engine.url.database}.acme' AS acme")
         marks: dict[str, str] = {}
         driver.create_function("set_mark", 2, marks.__setitem__)
         driver.create_function("get_mark", 1, marks.get)
@@ -153,15 +167,6 @@ class Application:
             target, listener = listeners[name]
             event.listen(target, name, listener)
 
-    def make_adapter(self) -> SqlAlchemyDatabase:
-        return SqlAlchemyDatabase(self._sessions)
-
-    @contextmanager
-    def plain_transaction(self) -> Iterator[orm.Session]:
-        with self._sessions() as session:
-            yield session
-            session.commit()
-
     def perform(self, session: orm.Session, action: str, number: int) -> None:
         token = _tenant.set("acme" if action == "tenant in a context variable" else "")
         try:
@@ -193,6 +198,14 @@ class Application:
                 with suppress(IntegrityError), orm.Session(session.get_bind()) as second:
                     second.add(Sale(id=-1))
                     second.commit()
+            case "another session of the factory commits":
+                with self._sessions.session_factory() as other:
+                    other.add(Sale(id=100 + number))
+                    other.commit()
+            case "commit after remove()":
+                self._sessions.remove()
+                self._sessions.add(Sale(id=100 + number))
+                self._sessions.commit()
             case "catch a lock timeout":
                 self._update_locked_row(session)
 
@@ -224,7 +237,7 @@ class Application:
             connection.exec_driver_sql(kill.format(self._last_connection))
 
     def recover(self) -> None:
-        self._engine.dispose()
+        self._stack.run(self._engine.dispose)
 
     def read_data(self) -> object:
         with self._admin.connect() as connection:
@@ -234,4 +247,19 @@ class Application:
             ]
 
     def close(self) -> None:
-        self._engine.dispose()
+        self._stack.run(self._engine.dispose)
+
+
+def _derive(stack: type[Stack], driver: str = "") -> type[Application]:
+    return type("Application", (Application,), {"STACK": stack, "DRIVER": driver})
+
+
+APPLICATIONS = {
+    "sqlalchemy": Application,
+    "async": _derive(AsyncStack),
+    "async-psycopg": _derive(AsyncStack, "psycopg"),
+    "asyncmy": _derive(AsyncStack, "asyncmy"),
+    "flask": _derive(FlaskStack),
+    "scoped": _derive(ScopedStack),
+}
+"""The stack "async" uses aiosqlite, asyncpg or aiomysql."""

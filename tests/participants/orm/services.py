@@ -21,14 +21,13 @@ POOLER_PORT = "RAFTCOORD_TEST_POOLER_PORT"
 """The environment variable with the port through which the ORM connects, in the variant "pooler"."""
 
 _SQLALCHEMY_DRIVERS = {
-    "psycopg2": "postgresql+psycopg2",
-    "pg8000": "postgresql+pg8000",
-    "mysqlclient": "mysql+mysqldb",
-    "mariadb": "mysql+mariadbconnector",
-    "mysql-connector": "mysql+mysqlconnector",
-    "mysql-connector-pure": "mysql+mysqlconnector",
+    **{name: name for name in ("psycopg", "psycopg2", "pg8000", "asyncmy")},
+    "mysqlclient": "mysqldb",
+    "mariadb": "mariadbconnector",
+    "mysql-connector": "mysqlconnector",
+    "mysql-connector-pure": "mysqlconnector",
 }
-"""The variants that select another driver than psycopg or PyMySQL."""
+"""The variants that select another driver than the stack's default."""
 
 
 class DjangoService:
@@ -88,6 +87,13 @@ class DjangoService:
         connections[alias].settings_dict.update(self._describe(url))
         return DjangoDatabase(alias)
 
+    def adapt(self, kind: type) -> type:
+        return kind
+
+    def run_plainly(self, function: Callable[[Any], object]) -> None:
+        with self.plain_transaction() as db:
+            function(db)
+
     @contextmanager
     def plain_transaction(self) -> Iterator[Any]:
         from django.db import connection
@@ -133,11 +139,16 @@ class DjangoService:
 
 
 class SqlAlchemyService:
-    def __init__(self, url: str, variant: str) -> None:
+    def __init__(self, url: str, variant: str, stack: str = "sqlalchemy") -> None:
         import sqlalchemy
-        from sqlalchemy import orm
 
-        class Item(orm.declarative_base()):  # type: ignore[misc]
+        from tests.participants.orm.stacks import STACKS
+
+        self.stack = STACKS[stack]()
+        self.adapt = self.stack.adapt
+        self.run_plainly = self.stack.run_plainly
+
+        class Item(self.stack.base):  # type: ignore[name-defined,misc]
             __tablename__ = "items"
             id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
             amount = sqlalchemy.Column(sqlalchemy.Integer)
@@ -148,28 +159,17 @@ class SqlAlchemyService:
         self._sa = sqlalchemy
 
     def make_adapter(self, url: str, alias: str = "") -> Any:
-        from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
-
-        scheme, _, rest = url.partition(":")
-        default = {"postgresql": "postgresql+psycopg", "sqlite": "sqlite"}.get(scheme, "mysql+pymysql")
-        driver = _SQLALCHEMY_DRIVERS.get(self._variant, default)
         options: dict[str, Any] = {"isolation_level": "REPEATABLE READ"} if self._variant == "repeatable read" else {}
         if self._variant == "pooler":
             options = {"connect_args": {"port": os.environ[POOLER_PORT], "prepare_threshold": None}}
         elif self._variant.startswith("mysql-connector"):
             options = {"connect_args": {"use_pure": self._variant == "mysql-connector-pure"}}
-        self.engine = self._sa.create_engine(f"{driver}:{rest}", **options)
-        if scheme == "sqlite":  # SQLAlchemy's recipe, without which a plain savepoint can commit
+        self.stack.connect(url, _SQLALCHEMY_DRIVERS.get(self._variant, ""), **options)
+        self.engine = self.stack.engine
+        if url.startswith("sqlite"):  # SQLAlchemy's recipe, without which a plain savepoint can commit
             self._sa.event.listen(self.engine, "connect", lambda driver, _: setattr(driver, "isolation_level", None))
             self._sa.event.listen(self.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
-        self.sessions = self._sa.orm.sessionmaker(self.engine)
-        return SqlAlchemyDatabase(self.sessions)
-
-    @contextmanager
-    def plain_transaction(self) -> Iterator[Any]:
-        with self.sessions() as session:
-            yield session
-            session.commit()
+        return self.stack.make_adapter()
 
     def savepoint(self, db: Any) -> Any:
         return db.begin_nested()
@@ -184,7 +184,11 @@ class SqlAlchemyService:
         db.expunge(item)
 
     def increase(self, db: Any, number: int) -> None:
-        db.get(self.item, number, with_for_update=True).amount += 1  # this stays unflushed
+        if hasattr(self.item, "query"):  # only Flask-SQLAlchemy's models have it
+            item = self.item.query.filter_by(id=number).with_for_update().one()
+        else:
+            item = db.get(self.item, number, with_for_update=True)
+        item.amount += 1  # this stays unflushed
 
     def stream(self, db: Any) -> list[int]:
         query = self._sa.select(self.item).order_by(self.item.id).with_for_update().execution_options(yield_per=1)
@@ -200,10 +204,14 @@ class SqlAlchemyService:
         self._sa.event.remove(self.item, "after_insert", receive)
 
 
+def create_service(orm: str, url: str, variant: str) -> Any:
+    """``orm`` is "django", or a key of ``stacks.STACKS``."""
+    return DjangoService(url, variant) if orm == "django" else SqlAlchemyService(url, variant, orm)
+
+
 @cache
 def get_service() -> Any:
-    orm, url, variant = json.loads(os.environ[SETUP])
-    return {"django": DjangoService, "sqlalchemy": SqlAlchemyService}[orm](url, variant)
+    return create_service(*json.loads(os.environ[SETUP]))
 
 
 class Items(DatabaseParticipant):
@@ -223,6 +231,7 @@ class Items(DatabaseParticipant):
 
 def make(directory: Path) -> Items:
     url = seat_participant.url_in(directory)
-    items = Items("items", get_service().make_adapter(url, alias=directory.name))
+    service = get_service()
+    items: Items = service.adapt(Items)("items", service.make_adapter(url, alias=directory.name))
     items.url = url  # type: ignore[attr-defined]
     return items

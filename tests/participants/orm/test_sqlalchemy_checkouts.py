@@ -26,7 +26,7 @@ from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from raftcoord.types import TxId, Vote
 from tests.databases.banks import new_database
 from tests.participants.orm.sequences import compare, find_differences
-from tests.participants.orm.sequences_sqlalchemy import POOLS, Application, create_engine, run
+from tests.participants.orm.sequences_sqlalchemy import APPLICATIONS, POOLS, Application, create_engine, run
 
 NIGHTLY = pytest.mark.nightly
 KINDS = ["sqlite", "postgresql", "mariadb"]
@@ -80,6 +80,28 @@ def order(shop: DatabaseParticipant) -> None:
 def test_sequences_behave_as_plain_transactions(url: str, count: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)  # the functions fail on purpose
     assert list(find_differences(Application, url, range(count))) == []
+
+
+@pytest.mark.parametrize(
+    ("stack", "kind", "count"),
+    [
+        *(("async", each, 6) for each in KINDS),
+        ("flask", "postgresql", 6),
+        ("scoped", "sqlite", 6),
+        *(
+            pytest.param(stack, kind, 100, marks=NIGHTLY)
+            for stack in ("async", "flask", "scoped")
+            for kind in (*KINDS, "mysql")
+        ),
+        pytest.param("async-psycopg", "postgresql", 100, marks=NIGHTLY),
+        *(pytest.param("asyncmy", each, 100, marks=NIGHTLY) for each in ("mariadb", "mysql")),
+    ],
+)
+def test_sequences_of_asynchronous_and_scoped_sessions_behave_as_plain_transactions(
+    stack: str, url: str, count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.CRITICAL)  # the functions fail on purpose
+    assert list(find_differences(APPLICATIONS[stack], url, range(count))) == []
 
 
 @NIGHTLY
