@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from threading import Thread
 from typing import Any, Final
 
 from sqlalchemy import Engine, NullPool
@@ -146,7 +147,7 @@ class _AsyncpgSession(_PostgreSqlSession):
             self._adapter.isolation_level = None
 
     def is_in_transaction(self) -> bool:
-        return bool(self._inner.is_in_transaction())
+        return not self.is_closed() and bool(self._inner.is_in_transaction())
 
     def handshake_pid(self) -> int:
         return int(self.connection.get_server_pid())
@@ -192,6 +193,12 @@ def _borrow_sqlite3_connection(adapter: Any, engine: Engine, run_in_loop: RunInL
     """Use the connection inside aiosqlite's, so that raftcoord's statements do not pass through two more threads."""
     versions.require_names("aiosqlite", adapter.driver_connection, "_conn")
     return drivers.session(adapter.driver_connection._conn, NO_BRANCH)
+
+
+def find_worker_thread(adapter: Any) -> Thread | None:
+    """Return the thread of an aiosqlite connection. Before aiosqlite 0.22, the connection is that thread."""
+    thread = getattr(adapter.driver_connection, "_thread", adapter.driver_connection)
+    return thread if isinstance(thread, Thread) else None
 
 
 SESSIONS: Final[dict[str, Callable[[Any, Engine, RunInLoop], DriverSession]]] = {

@@ -11,11 +11,11 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import copy_context
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import event
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from raftcoord._internal.user_code import await_result, name_of, run_in_loop
@@ -23,11 +23,11 @@ from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.timeouts import statement_timeout
 from raftcoord.errors import ConfigError
-from raftcoord.participants.async_drivers import SESSIONS
+from raftcoord.participants.async_drivers import SESSIONS, find_worker_thread
 from raftcoord.participants.connections import STATEMENT_TIMEOUT_S
 from raftcoord.participants.dispatch import Replies
 from raftcoord.participants.orm import QueryInterrupted
-from raftcoord.participants.sqlalchemy import _SqlAlchemyConnection, translate_errors
+from raftcoord.participants.sqlalchemy import _Checkout, _SqlAlchemyConnection, translate_errors
 
 _LOOP_CHECK_S: Final = 0.2
 """How often a waiting thread checks that the loop is still running (s)."""
@@ -55,11 +55,55 @@ def find_async_engine(factory: Any) -> AsyncEngine:
     return engine
 
 
+def _track(method: Callable[..., Any]) -> Any:
+    def execute(self: _AsyncCheckout, *arguments: Any, **keywords: Any) -> Any:
+        task: Any = asyncio.current_task()
+        if self.only_task not in (None, task):
+            raise InvalidRequestError("the participant's function has ended, so its tasks cannot use the connection")
+        self.waiting_tasks.append(task)
+        try:
+            return method(self, *arguments, **keywords)
+        finally:
+            self.waiting_tasks.remove(task)
+
+    return execute
+
+
+class _AsyncCheckout(_Checkout):
+    """Keeps the tasks of an ended function off the connection. ``asyncio.gather`` leaves them running after an error.
+
+    Their writes would otherwise follow the rollback of a no vote, and be committed.
+    """
+
+    only_task: asyncio.Task[Any] | None = None
+    """After the function has ended, raftcoord's current task."""
+
+    execute = _track(_Checkout.execute)
+    scalar = _track(_Checkout.scalar)
+    exec_driver_sql = _track(_Checkout.exec_driver_sql)
+
+    @cached_property
+    def waiting_tasks(self) -> list[asyncio.Task[Any]]:
+        return []
+
+    async def exclude_other_tasks(self) -> None:
+        self.only_task = asyncio.current_task()
+        for task in self.waiting_tasks:
+            task.cancel()  # SQLAlchemy then closes the connection
+        while self.waiting_tasks:
+            await asyncio.wait(self.waiting_tasks, timeout=_LOOP_CHECK_S)
+
+
 class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
     """One thread's connection, which belongs to ``loop``. If that is None, it belongs to a shared background loop."""
 
+    _checkout_class = _AsyncCheckout
+    _connection: _AsyncCheckout
+
     def __init__(self, make_session: Any, loop: asyncio.AbstractEventLoop | None) -> None:
-        if loop is None or loop is asyncio._get_running_loop():  # a function that reads its participant blocks its loop
+        # A function that reads its participant blocks the server's loop.
+        self._is_in_server_loop = loop is not None and loop is not asyncio._get_running_loop()
+        if loop is None or not self._is_in_server_loop:
             loop = run_in_loop(None, await_result(asyncio.get_running_loop))
         self._loop: asyncio.AbstractEventLoop = loop
         self._async_engine: AsyncEngine = make_session.kw["bind"]
@@ -71,6 +115,10 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         self._is_interrupted = False
         self._run(partial(super().__init__, self._async_engine.sync_engine, make_session))
         event.listen(self._pool, "invalidate", self._record_invalidation)
+
+    def _initialize_dialect(self) -> None:
+        if self._is_in_server_loop:  # the lock of the application's pool works in only one loop
+            super()._initialize_dialect()
 
     def _record_invalidation(self, driver: object, record: object, error: BaseException | None) -> None:
         self._is_interrupted |= isinstance(error, asyncio.CancelledError | TimeoutError)
@@ -119,6 +167,14 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
             return work()
         return self._wait(lambda: self._runner.run_sync(lambda _: work()))
 
+    def _control(self, method: Callable[[], object]) -> None:
+        def call_in_loop() -> None:
+            if self._connection.only_task is not None:  # the engine's listeners may send statements
+                self._connection.only_task = asyncio.current_task()
+            method()
+
+        self._run(call_in_loop)
+
     def make_driver_session(self) -> DriverSession:
         if self._driver_session is None:
             self._driver_session = SESSIONS[self._engine.dialect.driver](self.driver, self._engine, self._run)
@@ -144,29 +200,35 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
     def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         try:
             with translate_errors():
-                return self._wait(lambda: self._call_and_commit(function, *arguments, **keywords))
+                result = self._wait(lambda: self._call_and_commit(function, *arguments, **keywords))
         except Exception as error:
             if self._is_interrupted and not isinstance(error, ConnectionLost):
-                raise QueryInterrupted(
-                    f"{name_of(function)} has cancelled one of its queries, for example with asyncio.timeout, so "
-                    "SQLAlchemy has closed its connection"
-                ) from error
+                raise _make_interruption_error(function) from error
             raise
+        finally:
+            if self._is_interrupted:
+                self.close()  # the loop may still be closing it, so no statement may follow
+        if self._is_interrupted:
+            raise _make_interruption_error(function)
+        return result
 
     async def _call_and_commit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         connection = AsyncConnection(self._async_engine, self._connection)
         session = self._make_session(bind=connection, join_transaction_mode="create_savepoint")
         try:
-            result = await await_result(function, session, *arguments, **keywords)
+            try:
+                result = await await_result(function, session, *arguments, **keywords)
+            finally:
+                await self._connection.exclude_other_tasks()
             await session.commit()
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise
             raise RuntimeError(f"{name_of(function)} raised CancelledError") from error  # it awaited a cancelled task
         finally:
-            with suppress(DBAPIError):  # it would hide a deadlock, and raftcoord's next statement fails too
+            # An error here would hide a deadlock or a vote, and raftcoord's next statement fails too.
+            with suppress(SQLAlchemyError):
                 await session.close()
-            session.sync_session.bind = None  # a task that outlives the function must not share the connection
         return result
 
     def close(self) -> None:
@@ -178,5 +240,15 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
             else:
                 with statement_timeout(driver_session, STATEMENT_TIMEOUT_S):
                     self._wait(close_in_loop)
+        if self._is_interrupted and (thread := find_worker_thread(self.driver)):
+            while thread.is_alive() and self._loop.is_running():  # sqlite3 crashes if two threads close a connection
+                thread.join(_LOOP_CHECK_S)
         if driver_session is not None:
             driver_session.close()
+
+
+def _make_interruption_error(function: object) -> QueryInterrupted:
+    return QueryInterrupted(
+        f"{name_of(function)} has cancelled one of its queries, for example with asyncio.timeout, or has ended while "
+        "one was running. SQLAlchemy has therefore closed its connection"
+    )

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from raftcoord._internal.user_code import start_in_thread
 from raftcoord.errors import ConfigError, LocalProtocolError
 
-_running: Final[ContextVar[_BranchSession | None]] = ContextVar("raftcoord_branch_session", default=None)
+_running: Final[ContextVar[BranchSession | None]] = ContextVar("raftcoord_branch_session", default=None)
 """The session of the function that is running."""
 
 
@@ -39,7 +39,7 @@ class ScopedSessions:
                 f"the scoped_session has no default engine in a new thread ({type(error).__name__}); bind it to an "
                 "engine. For Flask-SQLAlchemy, call db.init_app(app) first, and pass context=app.app_context"
             ) from error
-        self._class = type("Session", (_BranchSession, factory.class_), {})  # a subclass has the same listeners
+        self._class = type("Session", (BranchSession, factory.class_), {})  # a subclass has the same listeners
         if not event.contains(factory, "after_begin", _refuse_other_session):
             event.listen(factory, "after_begin", _refuse_other_session, insert=True)
 
@@ -69,7 +69,7 @@ class ScopedSessions:
             self._scoped.flush()  # after a remove(), this is another session, whose changes must not vanish silently
 
 
-def _end_call(token: Token[_BranchSession | None]) -> None:
+def _end_call(token: Token[BranchSession | None]) -> None:
     """Stop checking other sessions, and raise a refusal even if the function has caught it."""
     session = _running.get()
     _running.reset(token)
@@ -77,7 +77,7 @@ def _end_call(token: Token[_BranchSession | None]) -> None:
         raise session.refusal
 
 
-class _BranchSession(Session):
+class BranchSession(Session):
     """Uses the branch's connection instead of the default engine, and only reads from other engines."""
 
     branch_connection: Connection

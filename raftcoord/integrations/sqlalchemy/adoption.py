@@ -18,6 +18,7 @@ from raftcoord.integrations.sqlalchemy.atomic import Attached
 from raftcoord.integrations.sqlalchemy.connecting import open_connections
 from raftcoord.integrations.sqlalchemy.session import Session
 from raftcoord.integrations.sqlalchemy.shared import roll_back
+from raftcoord.participants.scoped_sessions import BranchSession
 
 if TYPE_CHECKING:
     from sqlalchemy.ext import asyncio as sa_asyncio
@@ -93,6 +94,11 @@ def release(session: orm.Session, *, expire: bool = True) -> None:
 
 
 def _adopt(session: Any, client: Client | AsyncClient, timeout: float, engines: list[Engine] | None) -> Any:
+    if isinstance(session, BranchSession):
+        session.refuse(
+            "a participant's function cannot use raft.session or adopt(), because its transaction belongs to the "
+            "branch. Use db.session, and raft.after_commit or the outbox for later work"
+        )
     if isinstance(session, Session):
         if not session._atomic.adopt_timeout(client, timeout):
             raise LocalProtocolError(

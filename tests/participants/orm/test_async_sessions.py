@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
@@ -159,6 +160,49 @@ def test_confirm_that_continues_after_its_timeout_stores_nothing(start: Any, url
     assert stored(url) == [1]
 
 
+@on_all
+def test_function_that_returns_after_its_timeout_is_not_retried(start: Any, url: str) -> None:
+    async def give_up(session: AsyncSession) -> None:
+        try:
+            await time_out_in_query(session)
+        except TimeoutError:
+            await session.rollback()
+
+    shop = start()
+    assert shop.order(give_up).kind is VoteKind.NO
+    assert (shop.calls, stored(url)) == (1, [])
+
+
+@on_all
+@pytest.mark.parametrize("how", ["gather", "gather with pauses", "anyio"])
+def test_task_that_runs_during_a_refusal_stores_nothing(start: Any, url: str, how: str) -> None:
+    async def store_and_refuse(session: AsyncSession) -> None:
+        connection = await session.connection()
+
+        async def store() -> None:
+            for number in range(1_000):
+                await connection.exec_driver_sql(f"INSERT INTO orders VALUES ({number})")
+                if how == "gather with pauses":
+                    await asyncio.sleep(0.0005)
+
+        async def refuse() -> None:
+            await asyncio.sleep(shop.calls * 0.0003)
+            raise VoteNo("fraud")
+
+        if how == "anyio":
+            async with anyio.create_task_group() as group:
+                group.start_soon(store)
+                group.start_soon(refuse)
+        else:
+            await asyncio.gather(store(), refuse())
+
+    shop = start()
+    assert [shop.order(store_and_refuse) for _ in range(12)] == [Vote.no("fraud")] * 12
+    assert shop.calls == 12
+    assert shop.order(lambda session: insert(session, -1)) == Vote.yes()
+    assert stored(url) == [-1]
+
+
 @on_servers
 def test_function_that_blocks_the_loop_loses_its_locks_at_the_deadline(start: Any, url: str) -> None:
     async def block_until_unlocked(session: AsyncSession) -> None:
@@ -268,24 +312,29 @@ def test_refusal_is_undone_with_an_autocommit_engine(start: Any, url: str) -> No
     assert stored(url) == [2]
 
 
-@pytest.mark.parametrize("driver", ["asyncpg"])
-@pytest.mark.parametrize("has_cache", [True, False], ids=["NullPool", "no cache"])
-def test_asyncpg_works_behind_pgbouncer(start: Any, url: str, postgresql: Any, *, has_cache: bool) -> None:
-    arguments: dict[str, Any] = {"prepared_statement_name_func": lambda: f"__asyncpg_{uuid.uuid4()}__"}
-    options = {"poolclass": sa.NullPool} if has_cache else {}
-    if not has_cache:
-        arguments["prepared_statement_cache_size"] = 0
+UNIQUE_NAMES = {"prepared_statement_name_func": lambda: f"__asyncpg_{uuid.uuid4()}__"}
+
+
+@pytest.mark.parametrize(
+    ("driver", "options"),
+    [
+        ("asyncpg", {"connect_args": UNIQUE_NAMES, "poolclass": sa.NullPool}),
+        ("asyncpg", {"connect_args": {**UNIQUE_NAMES, "prepared_statement_cache_size": 0}}),
+        ("psycopg", {"poolclass": sa.NullPool}),
+    ],
+)
+def test_setups_for_pgbouncer_work(start: Any, url: str, postgresql: Any, options: dict[str, Any]) -> None:
     with closing(Pooler(postgresql)) as pooler, ExitStack() as stack:
         until(pooler.is_ready, "a connection through PgBouncer")
         through = pooler.url(url.rpartition("/")[2])
         with ExitStack() as busy:  # so that the pooler has several sessions to choose from
             for _ in range(3):
                 execute(busy.enter_context(closing(drivers.connect(through))), "BEGIN", "SELECT 1")
-        shop = stack.enter_context(closing(start(through, connect_args=arguments, **options)))
-        for number in range(6):
+        shop = stack.enter_context(closing(start(through, **options)))
+        for number in range(12):
             assert shop.order(lambda session, number=number: insert(session, number)) == Vote.yes()
             assert len(shop.prepared()) == number + 1
-        assert shop.calls == 6
+        assert shop.calls == 12
 
 
 @on_sqlite
@@ -407,6 +456,34 @@ def test_stop_does_not_block_the_servers_loop(
 
     asyncio.run(lifespan())
     assert "raftcoord participant shop" not in [each.name for each in threading.enumerate()]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "aiomysql"])
+def test_first_query_waits_while_the_participant_initializes_the_engine(
+    url: str, driver: str, cluster_config: Config
+) -> None:
+    async def lifespan() -> None:
+        sessions = make_sessions(url, driver)
+        engine = sessions.kw["bind"]
+        is_connecting = asyncio.Event()
+        sa.event.listen(engine.sync_engine, "connect", lambda *_: is_connecting.set(), insert=True)
+        initialize = engine.dialect.initialize
+
+        def initialize_slowly(connection: sa.Connection) -> None:
+            connection.connection.dbapi_connection.run_async(lambda _: asyncio.sleep(0.3))
+            initialize(connection)
+
+        engine.dialect.initialize = initialize_slowly
+        stop = serve_in_thread(lambda: Shop("shop", SqlAlchemyDatabase(sessions)), "shop", cluster_config)
+        await is_connecting.wait()
+        await asyncio.sleep(0.1)
+        async with engine.connect():
+            schema = engine.dialect.default_schema_name
+        await asyncio.to_thread(stop)
+        await engine.dispose()
+        assert schema
+
+    asyncio.run(lifespan())
 
 
 @on_sqlite

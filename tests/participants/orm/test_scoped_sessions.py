@@ -15,7 +15,10 @@ from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 
+import raftcoord
+from raftcoord import Client
 from raftcoord._internal.env import wall_ms
+from raftcoord.integrations.sqlalchemy import adopt
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Prepare
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
@@ -255,6 +258,18 @@ def test_web_request_during_a_call_has_its_own_transaction(service: Service) -> 
 
     assert service.order(sell_during_a_request) == Vote.yes()
     assert [*counts, service.app.test_client().get("/").text] == ["0", "1"]
+
+
+def test_raftcoords_session_is_refused_before_its_step(service: Service, client: Client) -> None:
+    charges = []
+
+    def charge(key: str) -> None:
+        charges.append(key)
+
+    step = raftcoord.step(charge, name="scoped-charge")
+    vote = service.order(lambda service: adopt(service.db.session, client).step(step))
+    assert "cannot use raft.session" in vote.reason
+    assert charges == []
 
 
 def test_copied_context_can_use_the_database_after_the_call(service: Service) -> None:
