@@ -123,7 +123,7 @@ def test_service_sells_its_stock(stack: str, monkeypatch: pytest.MonkeyPatch) ->
         "django": ["django", "serve_stock"],
         "sqlalchemy": ["serve_stock"],
         "fastapi": ["uvicorn", "fastapi_app:app", f"--port={port}"],
-        "flask": ["gunicorn", "wsgi:app", f"--bind=127.0.0.1:{port}"],
+        "flask": ["gunicorn", "web:app", f"--bind=127.0.0.1:{port}"],
     }[stack]
     table = "shop_item" if stack == "django" else "items"
     path = Path("instance/stock.db" if stack == "flask" else "stock.db")
