@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from threading import Thread
 from typing import Any, Final
 
@@ -54,6 +55,11 @@ class _BlockingSession(DriverSession):
 
     def execute(self, statement: Statement) -> Result:
         result: Result = self._wait(lambda: self._inner.execute(statement))
+        return result
+
+    def _execute_all(self, statement: Statement) -> Result:
+        """Enter the loop only once, because that costs more than a statement."""
+        result: Result = self._run_in_loop(partial(super()._execute_all, statement))
         return result
 
     def _wait(self, work: Callable[[], Awaitable[Any]]) -> Any:
