@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
@@ -19,6 +19,7 @@ from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from raftcoord._internal.user_code import await_result, name_of, run_in_loop
+from raftcoord.databases.failures import transient_cause
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.timeouts import statement_timeout
@@ -34,6 +35,8 @@ _LOOP_CHECK_S: Final = 0.2
 _LOOP_STOPPED: Final = "the event loop that called serve_in_thread is not running"
 
 _T = TypeVar("_T")
+_ended: Final[ContextVar[object]] = ContextVar("raftcoord_ended", default=None)
+"""The checkout whose function has ended. That function's tasks have copied the context earlier, so they lack it."""
 
 
 def find_async_engine(factory: Any) -> AsyncEngine:
@@ -58,7 +61,7 @@ def find_async_engine(factory: Any) -> AsyncEngine:
 def _track(method: Callable[..., Any]) -> Any:
     def execute(self: _AsyncCheckout, *arguments: Any, **keywords: Any) -> Any:
         task: Any = asyncio.current_task()
-        if self.only_task not in (None, task):
+        if self.has_function_ended and _ended.get() is not self:
             raise InvalidRequestError("the participant's function has ended, so its tasks cannot use the connection")
         self.waiting_tasks.append(task)
         try:
@@ -75,8 +78,7 @@ class _AsyncCheckout(_Checkout):
     Their writes would otherwise follow the rollback of a no vote, and be committed.
     """
 
-    only_task: asyncio.Task[Any] | None = None
-    """After the function has ended, raftcoord's current task."""
+    has_function_ended = False
 
     execute = _track(_Checkout.execute)
     scalar = _track(_Checkout.scalar)
@@ -87,11 +89,22 @@ class _AsyncCheckout(_Checkout):
         return []
 
     async def exclude_other_tasks(self) -> None:
-        self.only_task = asyncio.current_task()
+        self.has_function_ended = True
+        _ended.set(self)
         for task in self.waiting_tasks:
             task.cancel()  # SQLAlchemy then closes the connection
         while self.waiting_tasks:
             await asyncio.wait(self.waiting_tasks, timeout=_LOOP_CHECK_S)
+
+
+class _FunctionConnection(AsyncConnection):
+    """Records whether the function has taken the driver's connection, whose statements cannot be tracked."""
+
+    has_lent_driver = False
+
+    async def get_raw_connection(self) -> Any:
+        self.has_lent_driver = True
+        return await super().get_raw_connection()
 
 
 class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
@@ -168,12 +181,7 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         return self._wait(lambda: self._runner.run_sync(lambda _: work()))
 
     def _control(self, method: Callable[[], object]) -> None:
-        def call_in_loop() -> None:
-            if self._connection.only_task is not None:  # the engine's listeners may send statements
-                self._connection.only_task = asyncio.current_task()
-            method()
-
-        self._run(call_in_loop)
+        self._run(method)
 
     def make_driver_session(self) -> DriverSession:
         if self._driver_session is None:
@@ -213,11 +221,17 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         return result
 
     async def _call_and_commit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        connection = AsyncConnection(self._async_engine, self._connection)
+        connection = _FunctionConnection(self._async_engine, self._connection)
         session = self._make_session(bind=connection, join_transaction_mode="create_savepoint")
         try:
             try:
                 result = await await_result(function, session, *arguments, **keywords)
+            except Exception as error:
+                is_retried = transient_cause(error) is not None or self.make_driver_session().is_closed()
+                if connection.has_lent_driver and not is_retried:  # its tasks may still be writing
+                    self._is_interrupted = True
+                    await connection.invalidate()
+                raise
             finally:
                 await self._connection.exclude_other_tasks()
             await session.commit()

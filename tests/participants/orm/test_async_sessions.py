@@ -203,6 +203,41 @@ def test_task_that_runs_during_a_refusal_stores_nothing(start: Any, url: str, ho
     assert stored(url) == [-1]
 
 
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "aiosqlite"])
+def test_task_with_the_drivers_connection_stores_nothing_after_a_refusal(start: Any, url: str) -> None:
+    is_refused = threading.Event()
+    tasks = []
+
+    async def store_later(driver: Any) -> None:
+        await asyncio.to_thread(is_refused.wait, 30)
+        with suppress(Exception):
+            await driver.execute("INSERT INTO orders VALUES (1)")
+
+    async def refuse(session: AsyncSession) -> None:
+        raw = await (await session.connection()).get_raw_connection()
+        tasks.append(asyncio.create_task(store_later(raw.driver_connection)))
+        raise VoteNo("fraud")
+
+    shop = start()
+    assert shop.order(refuse) == Vote.no("fraud")
+    is_refused.set()
+    until(tasks[0].done, "the end of the task")
+    assert shop.order(lambda session: insert(session, 2)) == Vote.yes()
+    assert stored(url) == [2]
+
+
+@on_sqlite
+def test_session_can_commit_in_another_task(url: str, driver: str) -> None:
+    class ShieldedSession(AsyncSession):
+        async def commit(self) -> None:
+            await asyncio.shield(super().commit())
+
+    sessions = async_sessionmaker(make_sessions(url, driver).kw["bind"], class_=ShieldedSession)
+    with closing(Shop("shop", SqlAlchemyDatabase(sessions))) as shop:
+        assert shop.order(insert) == Vote.yes()
+    assert stored(url) == [1]
+
+
 @on_servers
 def test_function_that_blocks_the_loop_loses_its_locks_at_the_deadline(start: Any, url: str) -> None:
     async def block_until_unlocked(session: AsyncSession) -> None:
