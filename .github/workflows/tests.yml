@@ -8,6 +8,7 @@ on:
   schedule:
     - cron: "17 1 * * *"
   workflow_dispatch:
+  workflow_call: # from release.yml; the event is then the tag's push, so the nightly job is skipped
 
 permissions:
   contents: read
@@ -22,10 +23,10 @@ jobs:
       matrix:
         python: ["3.11", "3.15"]
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests run the released commits
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         id: python
         with:
           python-version: ${{ matrix.python }}
@@ -42,7 +43,7 @@ jobs:
       matrix:
         part: [simulator, bugs, drills, kills, steps, services, brokers, databases, replicated, fuzzing, tests, previous, lowest, newest]
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - run: sudo --preserve-env env "PATH=$PATH" scripts/nightly ${{ matrix.part }}
