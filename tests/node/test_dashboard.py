@@ -44,6 +44,30 @@ async def test_dashboard_shows_participant_problem_until_cleared() -> None:
         await looking
 
 
+@pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
+@pytest.mark.part("rest")  # needs Chromium
+async def test_idle_latency_plot_has_labels_in_its_own_colours() -> None:
+    async with served_over_http() as world:
+        await asyncio.to_thread(check_idle_plots, str(world.http.base_url))
+
+
+def check_idle_plots(address: str) -> None:
+    with browser() as started:
+        for dark in (False, True):
+            page = started.open(address, dark=dark)
+            page.until("document.querySelector('#rate-now').textContent === 'now 0 committed, 0 aborted'")
+            labels = page.value(
+                "Object.fromEntries([...document.querySelectorAll('#rate text, #time text')]"
+                ".map(text => [text.textContent, {colour: getComputedStyle(text).fill, y: text.getBBox().y}]))"
+            )
+            assert {"p50", "p99"} <= labels.keys()
+            assert labels["p50"]["y"] - labels["p99"]["y"] >= 11  # the font's size
+            lines = page.value("[...document.querySelectorAll('.line')].map(line => getComputedStyle(line).stroke)")
+            assert lines == [labels[name]["colour"] for name in ("committed", "aborted", "p50", "p99")]
+            assert len(set(lines)) == 4
+            assert page.errors == []
+
+
 SEEN = threading.Event()
 """The page shows the trouble."""
 

@@ -98,8 +98,9 @@ function plot(svg, series) {
       else { path += `${pen}${x(index).toFixed(1)},${y(value).toFixed(1)}`; pen = "L"; }
     });
     parts.push(drawn("path", { d: path, class: `line ${each.style}` }));
-    const last = samples.length ? each.value(samples[samples.length - 1]) : null;
-    if (last !== null) ends.push({ at: y(last) + 4, ...each });
+    // An idle cluster has no latency, so the name stays at the line's last value, or at zero if there is no line.
+    const last = samples.map(each.value).findLast((value) => value !== null) ?? 0;
+    ends.push({ at: y(last) + 4, ...each });
   }
   ends.sort((a, b) => b.at - a.at); // from the bottom up, so that names do not overlap
   ends.forEach((end, index) => {
@@ -118,12 +119,12 @@ export function add(cluster) {
   samples.push(sample);
   if (samples.length > SAMPLES) samples.shift();
   plot($("rate"), [
-    { name: "committed", style: "first", value: (each) => each.commits },
-    { name: "aborted", style: "second", value: (each) => each.aborts },
+    { name: "committed", style: "commits", value: (each) => each.commits },
+    { name: "aborted", style: "aborts", value: (each) => each.aborts },
   ]);
   plot($("time"), [
-    { name: "p50", style: "first", value: (each) => each.p50 },
-    { name: "p99", style: "second", value: (each) => each.p99 },
+    { name: "p50", style: "p50", value: (each) => each.p50 },
+    { name: "p99", style: "p99", value: (each) => each.p99 },
   ]);
   say($("rate-now"), `now ${shown(sample.commits, 0)} committed, ${shown(sample.aborts, 0)} aborted`);
   say($("time-now"), sample.p50 === null ? "no transaction in the last second"
