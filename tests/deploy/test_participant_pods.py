@@ -38,6 +38,6 @@ def test_participant_pods_commit_after_a_rollout(site: Site) -> None:
     for command in commands.splitlines():
         cluster.script(DEPLOY, command)
     cluster.script(DEPLOY, "kubectl rollout restart deploy/alice; kubectl rollout status deploy/alice")
-    payment = json.dumps({"branches": {"alice": {"cents": -300}, "bob": {"cents": 300}}})
+    payment = json.dumps({"branches": {"alice": {"account": 1, "cents": -300}, "bob": {"account": 1, "cents": 300}}})
     submit = f"echo '{payment}' | kubectl exec -i deploy/raftcoord-operator -- raftcoord submit - --timeout 60"
     assert "COMMITTED" in cluster.script(DEPLOY, submit)

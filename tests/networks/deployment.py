@@ -113,7 +113,7 @@ class Reader:
         return found
 
     def balances(self) -> list[int]:
-        return self.query("SELECT cents FROM account")
+        return self.query("SELECT cents FROM account WHERE id = 1")
 
 
 @contextmanager

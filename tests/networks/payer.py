@@ -10,7 +10,7 @@ from pathlib import Path
 
 import raftcoord
 
-PAYLOADS = {"alice": {"cents": -1}, "bob": {"cents": 1}}
+PAYLOADS = {"alice": {"account": 1, "cents": -1}, "bob": {"account": 1, "cents": 1}}
 
 
 def add_request(directory: Path, key: str) -> None:

@@ -23,7 +23,7 @@ import select, sys, raftcoord
 with raftcoord.Client.from_env() as client:
     while not select.select([sys.stdin], [], [], 0.05)[0]:
         for cents in (1, -1):
-            payloads = {"alice": {"cents": -cents}, "bob": {"cents": cents}}
+            payloads = {"alice": {"account": 1, "cents": -cents}, "bob": {"account": 1, "cents": cents}}
             print(client.submit(payloads, timeout=60, wait="completed").state, flush=True)
 """
 
@@ -81,7 +81,7 @@ def test_participants_are_deployed_changed_and_retired(reader: Reader) -> None:
     add_field(reader)
     assert "COMMITTED" in reader.run("admin", f"{AS_CALLER} python pay.py")
     assert reader.balances() == [400, 1600]
-    assert reader.follow("What to keep for a restore").startswith("0 contradictions")
+    assert reader.follow("What to keep for a restore").splitlines()[-1].startswith("0 contradictions")
 
     rename_bob(reader)
     assert "bob" not in reader.run("admin", "raftcoord participant ls")

@@ -33,7 +33,7 @@ class Payments:
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
-        self._before = reader.query("UPDATE account SET cents = cents + 10000 RETURNING cents")
+        self._before = reader.query("UPDATE account SET cents = cents + 10000 WHERE id = 1 RETURNING cents")
         reader.run("admin", "rm -f rent.* rest.*", f"echo {time.time_ns() // 1_000_000} > rent.time")
         self._payer = reader.hosts.start("admin", f"{AS_CALLER} python -m tests.networks.payer")
         self.wait_for_more()
