@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,17 @@ def test_commands_suggested_by_init_work() -> None:
         assert raftcoord("status").code == 0
     finally:
         assert raftcoord("down").code == 0
+
+
+@pytest.mark.cluster
+def test_commands_suggested_by_help_work_in_empty_directory() -> None:
+    [line] = re.findall(r"^ *Then: +(.*)", raftcoord("--help").stdout, re.M)
+    try:
+        for command in line.split("; "):
+            done = raftcoord(*command.removeprefix("raftcoord ").split())
+            assert done.code == 0, f"{command}: {done.stderr}"
+    finally:
+        raftcoord("down")
 
 
 def test_overwriting_existing_file_requires_force(tmp_path: Path) -> None:
