@@ -152,7 +152,7 @@ class Night:
         done = self.call(*pytest, *more, *options, **environment, RAFTCOORD_TESTS_END=end)
         summary = done.lines[-1] if done.lines else ""
         self.tested[kind] += sum(int(count) for count in re.findall(r"(\d+) passed", summary))
-        failed = [found[1] for line in done.lines if (found := re.match(r"(?:FAILED|ERROR) (.+?)(?: - .*)?$", line))]
+        failed = find_failed_tests(done.lines)
         self.failed += [shown([*pytest, "-m", "", name], environment) for name in failed]
         if done.code not in (0, 5) and not failed:  # 5: no test was selected
             self.failed.append(shown([*pytest, *options], environment))
@@ -195,6 +195,17 @@ class Night:
         if self.call(*pip, *packages).code:
             self.failed.append(shown([*pip, *packages]))
         return directory
+
+
+def find_failed_tests(lines: list[str]) -> list[str]:
+    """Return each test once that pytest's own summary lists as failed.
+
+    That is the last summary. Earlier ones are in the output of tests that run another pytest.
+    """
+    starts = [at for at, line in enumerate(lines) if re.fullmatch("=+ short test summary info =+", line)]
+    summary = lines[starts[-1] :] if starts else []
+    names = [found[1] for line in summary if (found := re.match(r"(?:FAILED|ERROR) (.+?)(?: - .*)?$", line))]
+    return list(dict.fromkeys(names))  # a test can fail, and then have an error in its teardown
 
 
 def shown(command: tuple[str, ...] | list[str], environment: dict[str, str] | None = None) -> str:

@@ -96,6 +96,21 @@ def test_each_failed_test_prints_rerun_command(tmp_path: Path) -> None:
     assert again.endswith("/test_it.py::test_it[a b]'")
 
 
+def test_failure_is_listed_once_and_without_those_of_an_inner_pytest(tmp_path: Path) -> None:
+    (tmp_path / "inner.py").write_text("def test_inner(): assert False\n")
+    (tmp_path / "test_outer.py").write_text(
+        "import pytest, subprocess, sys\n"
+        "@pytest.fixture\n"
+        "def failing_teardown(): yield; raise OSError\n"
+        "def test_outer(failing_teardown):\n"
+        f"    subprocess.run([sys.executable, '-m', 'pytest', 'inner.py'], cwd={str(tmp_path)!r}, check=True)\n"
+    )
+    night = Night(75.0, None, tmp_path)
+    night.tests("tests", "-n0", "-p", "no:cacheprovider", "--rootdir", str(tmp_path), str(tmp_path))
+    (again,) = night.failed
+    assert again.endswith("/test_outer.py::test_outer")
+
+
 @pytest.mark.parametrize("versions", ["lowest", "newest"])
 def test_other_versions_run_both_parts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, versions: str) -> None:
     monkeypatch.setattr(Night, "call", call := Mock(return_value=Mock(code=0, lines=[])))
