@@ -30,36 +30,10 @@ NOT_PUBLIC: Final = {
 DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py")
 """Helpers that implement a private interface, and therefore come from this release."""
 
-REPLACED: Final = (
-    "tests/consensus/cluster.py",
-    "tests/participants/test_error_causes.py",
-    "tests/participants/test_second_phase.py",
-    "tests/participants/test_slow_calls.py",
-    "tests/participants/test_standby.py",
-    "tests/participants/test_worker.py",
-    "tests/steps/test_silent_connections.py",
-)
+REPLACED: Final[tuple[str, ...]] = ()
 """Files that used a private name which no longer exists. They come from this release too."""
 
-EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
-    "It expects requests to share a transaction in SQLite or MariaDB, which now needs share_transactions.": (
-        "tests/participants/test_database.py::test_batch_commits_once_and_isolates_requests",
-        *(
-            f"tests/differential/test_participants.py::test_votes_and_rows_equal_those_of_plain_transactions[{case}-"
-            for case in ("mariadb-HistoryByTransaction", "sqlite-DeferredKeyOfLaterRequest")
-        ),
-    ),
-    "It compares the comments that `init` writes with that release's cluster.yaml.": (
-        "tests/cli/test_init.py::test_repository_cluster_yaml_matches_template",
-    ),
-    "It expects an empty column in raftcoord's private table, where a finished branch now keeps a random mark.": (
-        "tests/participants/test_bound_values.py::test_program_settings_do_not_affect_rows",
-    ),
-    "It expects more round trips than a branch now takes.": tuple(
-        f"tests/participants/test_groups.py::test_round_trips_on_the_wire[{case}]"
-        for case in ("mariadb-1-14", "mysql-1-18")
-    ),
-}
+EXCLUDED: Final[dict[str, tuple[str, ...]]] = {}
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
 

@@ -99,8 +99,9 @@ show("accounts", SqliteParticipant("bank.db"))
         (RELEASE_0_9, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
         (RELEASE_0_10, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
         (RELEASE_0_11, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
+        (RELEASE_0_12, PROGRAM + SINCE_0_5 + SINCE_0_8 + SINCE_0_9),
     ],
-    ids=["0.4", "0.5", "0.8", "0.9", "0.10", "0.11"],
+    ids=["0.4", "0.5", "0.8", "0.9", "0.10", "0.11", "0.12"],
 )
 def test_captured_hashes_match_release(tmp_path: Path, commit: str, program: str) -> None:
     def hashes(source: Path) -> dict[str, str]:
