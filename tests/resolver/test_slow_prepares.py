@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import psycopg
@@ -84,16 +85,21 @@ def test_resolver_aborts_when_heartbeats_stop(cluster: OneNodeCluster, pg: Postg
 
 @pytest.mark.nightly
 def test_stalled_standby_aborts_nothing(other: SqliteBank) -> None:
-    with primary_and_standby() as pair:
+    def start_standby_later() -> None:
+        until(pair.waiting, "the prepare to wait for the standby")
+        time.sleep(3)  # the resolver sweeps in this time
+        pair.standby.start()
+
+    # A server ends with the thread that has started it, so that thread must outlast the transaction.
+    with primary_and_standby() as pair, ThreadPoolExecutor(1) as thread:
         url = pair.primary.url()
         with raftcoord.testing.cluster({"ledger": url, "other": other.url}) as cluster, psycopg.connect(url) as own:
-            back = threading.Timer(3, pair.standby.start)
             with cluster.client().transaction(timeout=120) as tx:
                 tx.enlist(own, "ledger").execute("CREATE TABLE orders (item TEXT)")
                 other.add(tx.enlist(other.connect(), "other"), -1)
                 pair.standby.kill()
-                back.start()
-            back.join()
+                back = thread.submit(start_standby_later)
+            back.result()
     assert other.balance() == 99
 
 
