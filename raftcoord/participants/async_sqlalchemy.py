@@ -129,9 +129,8 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         self._run(partial(super().__init__, self._async_engine.sync_engine, make_session))
         event.listen(self._pool, "invalidate", self._record_invalidation)
 
-    def _initialize_dialect(self) -> None:
-        if self._is_in_server_loop:  # the lock of the application's pool works in only one loop
-            super()._initialize_dialect()
+    def _can_use_engines_pool(self) -> bool:
+        return self._is_in_server_loop  # the pool's lock works in only one loop
 
     def _record_invalidation(self, driver: object, record: object, error: BaseException | None) -> None:
         self._is_interrupted |= isinstance(error, asyncio.CancelledError | TimeoutError)

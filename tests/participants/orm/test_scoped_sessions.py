@@ -286,3 +286,14 @@ def test_scoped_session_of_a_thread_needs_no_context(service: Service) -> None:
     assert service.order(lambda service: service.sell("tea")) == Vote.yes()
     assert not service.db.session.registry.has()
     assert service.take_rows() == ["tea"]
+
+
+def test_first_connection_leaves_the_applications_pool_its_only_slot(service: Service) -> None:
+    engine = sa.create_engine(service.engines[None].url, pool_size=1, max_overflow=0, pool_timeout=1)
+    sa.event.listen(engine, "checkin", lambda driver, _: driver.rollback())  # it fails after an invalidation
+    service.db.session = orm.scoped_session(orm.sessionmaker(engine))
+    service.database = SqlAlchemyDatabase(service.db.session)
+    assert service.order(lambda service: service.sell("tea")) == Vote.yes()
+    with engine.connect() as connection:
+        assert connection.scalar(sa.select(service.sale.name)) == "tea"
+    engine.dispose()

@@ -303,11 +303,3 @@ def test_checkin_listener_causes_no_error(
     listen(engine)
     order(start(engine, lambda session: session.execute(sa.text("SELECT 1"))))
     assert [each for each in caplog.records if each.levelno >= logging.ERROR] == []
-
-
-def test_start_leaves_the_applications_pool_its_only_slot(start: Start, tmp_path: Path) -> None:
-    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", pool_size=1, max_overflow=0, pool_timeout=1)
-    event.listen(engine, "checkin", lambda driver, _: driver.execute("SELECT 1"))  # it fails after an invalidation
-    order(start(engine, lambda _: None))
-    with engine.connect() as connection:
-        assert connection.scalar(sa.text("SELECT count(*) FROM orders")) == 0
