@@ -20,7 +20,8 @@ _POSTGRESQL_QUERY: Final = (
 # A write in autocommit mode and XA COMMIT wait too, and only their state shows it.
 _MARIADB_QUERY: Final = (
     "SELECT 'a semi-synchronous standby, or for the disk' FROM information_schema.processlist "
-    "WHERE (UPPER(info) LIKE '%COMMIT' OR state LIKE 'Waiting for semi-sync ACK%') AND time >= {seconds} LIMIT 1"
+    "WHERE (UPPER(info) REGEXP '(^|;) *COMMIT$' OR state LIKE 'Waiting for semi-sync ACK%') AND time >= {seconds} "
+    "LIMIT 1"
 )
 _QUERIES: Final = {"postgresql": _POSTGRESQL_QUERY, "mariadb": _MARIADB_QUERY, "mysql": _MARIADB_QUERY}
 """Each describes the standby, or returns no row unless a commit of this user has been waiting for ``{seconds}``."""

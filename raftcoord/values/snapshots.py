@@ -118,7 +118,8 @@ class SnapshotEncoder:
     false, the value is stored as its base type where possible, and is otherwise rejected.
 
     With ``lists_computed``, an instance's snapshot ends with the names of its attributes that are not fields, if it has
-    any. Earlier releases ignore that item. Only branches have it, because other snapshots are hashed.
+    any. A model's then lists its unset private attributes. Earlier releases ignore both.
+    Only branches have them, because other snapshots are hashed.
     """
 
     def __init__(
@@ -208,7 +209,7 @@ class SnapshotEncoder:
                 if value.__pydantic_extra__ and self._detail is not DetailLevel.RELEASE_0_3:
                     self.has_more_data = True
                     snapshot.append(self._encode_attributes(value.__pydantic_extra__))
-                return self._append_computed(snapshot, kind.model_fields)
+                return self._append_names_of_model(snapshot, value)
             fields = {field: getattr(value, field) for field in _get_field_defaults(kind) if hasattr(value, field)}
             attributes = self._encode_attributes(fields | getattr(value, "__dict__", {}))
             if is_struct(kind) and self._detail is DetailLevel.COPY:
@@ -228,6 +229,16 @@ class SnapshotEncoder:
             if self._detail is DetailLevel.DATA
             else self._encode_subclass(value, name)
         )
+
+    def _append_names_of_model(self, snapshot: list[Any], model: Any) -> Payload:
+        """Like ``_append_computed``, but always, and followed by the private attributes that are not set."""
+        if not self._lists_computed:
+            return snapshot
+        kind = type(model)
+        _, _, attributes, private, given, *extras = snapshot
+        computed = [name for name in attributes if name not in kind.model_fields]
+        unset = [name for name in kind.__private_attributes__ if name not in private]
+        return [*snapshot[:2], attributes, private, given, *(extras or [{}]), computed, unset]
 
     def _append_computed(self, snapshot: list[Any], fields: Collection[str]) -> Payload:
         if not self._lists_computed or len(snapshot[2]) <= len(fields):
@@ -398,6 +409,23 @@ class RemovedField(NamedTuple):
     """Whether the class has no place for the value, or the value's own class is gone too."""
 
 
+def _get_new_private_defaults(kind: Any, stored: Collection[str], unset: Collection[str] | None) -> dict[str, Any]:
+    """Return the defaults of the private attributes that a model has gained since its snapshot.
+
+    ``unset`` is None if the snapshot does not list those that had no value. Any without a default may then be one.
+    """
+    from pydantic_core import PydanticUndefined
+
+    defaults = {
+        name: each.default_factory() if each.default_factory else each.default
+        for name, each in kind.__private_attributes__.items()
+        if name not in stored
+    }
+    if unset is None:
+        unset = [name for name, each in defaults.items() if each is PydanticUndefined]
+    return {name: each for name, each in defaults.items() if name not in unset}
+
+
 def refuse_if_unrestorable(field: RemovedField) -> None:
     if field.is_unrestorable:
         raise DoesNotFit(f"{field.kind.__name__} has no field {field.name!r}; keep the old field") from None
@@ -495,11 +523,8 @@ class Restorer:
         if is_model(kind):
             private, given = state[1:3] or ({}, attributes)
             made = object.__new__(kind)
-            new = {name: each for name, each in kind.__private_attributes__.items() if name not in private}
-            defaults = {
-                name: each.default_factory() if each.default_factory else each.default for name, each in new.items()
-            }
-            if new and fallback:  # the class may compute them, as it may compute a new field
+            defaults = _get_new_private_defaults(kind, private, state[5] if state[5:] else None)
+            if defaults and fallback:  # the class may compute them, as it may compute a new field
                 defaults = self._compute_private(kind, defaults, fallback)
             made.__setstate__(
                 {
@@ -533,12 +558,12 @@ class Restorer:
     def _compute_private(self, kind: type, defaults: dict[str, Any], fallback: _Fallback) -> dict[str, Any]:
         """Return the private attributes of the validated payload, or the ``defaults`` if it has become invalid.
 
-        That must not stop the branch, because an attribute without a default may never have been set.
+        That must not stop the branch, because the class may never set an attribute that has no default.
         """
         from pydantic_core import PydanticUndefined
 
         with suppress(Exception):
-            return dict(fallback().__pydantic_private__)
+            return {name: each for name, each in fallback().__pydantic_private__.items() if name in defaults}
         defined = {name: each for name, each in defaults.items() if each is not PydanticUndefined}
         self.uncomputed += [f"{kind.__name__}.{name}" for name in defined]
         return defined
