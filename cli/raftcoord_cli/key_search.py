@@ -64,9 +64,10 @@ def explain_key_or_submit(key: str, config: Config, output: Output) -> None:
         nothing_found = ["No submit with this key was found."]
     except RaftcoordError as error:
         if not config.resources:
-            error.add_note("a submit can be found only while a node is running, even with --created-ms")
-            error.add_note(f"other requests were not searched either: {home_error}")
-            raise
+            raise ConfigError(
+                f"{home_error}. Submits were not searched either, which needs a running node even with --created-ms: "
+                f"{error}"
+            ) from error
         submits, not_searched = [], [f"Submits were not searched: {error}."]
         nothing_found = []
         if requests and not output.as_json:

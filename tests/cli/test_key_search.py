@@ -115,3 +115,11 @@ def test_key_in_a_database_is_shown_with_its_submit_and_without_nodes(
             found = read("a")
         assert (len(found["requests"]), found["submits"]) == (1, [])
         assert "Submits were not searched" in found["not_searched"][0]
+
+
+@pytest.mark.slow("waits for a node that is unreachable")
+def test_key_without_a_database_or_nodes_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    with testing.cluster() as cluster, cluster.unreachable():
+        monkeypatch.setenv("RAFTCOORD_CONFIG", str(cluster.config.path))
+        result = why("a")
+    assert (result.exit_code, "Submits were not searched" in result.output) == (2, True)
