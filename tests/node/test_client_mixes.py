@@ -19,6 +19,7 @@ EXAMPLES = {
     "job with hundreds of connections": [SHOP, JOB._replace(has_run_before=True)],
     "job that mostly uses a fast participant": [SHOP, JOB._replace(orders=(*STOCK, ("mail",), ("mail",)))],
     "fleet that waits for another participant": [SHOP._replace(orders=(("mail",),), timeout_s=0.3), FLEET],
+    "fleet with a slow participant": [SHOP._replace(orders=(("payment",),), timeout_s=0.6), FLEET],
     "one short timeout": [SHOP._replace(orders=(("payment",),), timeout_s=5.0, first_timeout_s=0.02), FLEET],
 }
 

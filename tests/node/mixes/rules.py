@@ -39,17 +39,9 @@ def _is_protected(mix: Mix, small: Program) -> bool:
 def _keeps_rate(mix: Mix, fleet: Program) -> bool:
     """Return whether the fleet must be as fast as it is alone.
 
-    It need not be if a job takes the time of its participant. Nor need it be if a participant needs half of a small
-    client's timeout even without a queue, because a node cannot tell that time from a queue. Above a third of that
-    timeout, the fleet reaches its rate only after the mix has ended.
+    It need not be if a job takes the time of its participant.
     """
-    if any("stock" in job.participants & fleet.participants for job in _find_rivals(mix, fleet, "job")):
-        return False
-    return all(
-        mix.services[name].work_s < small.timeout_s / 3
-        for small in _find_rivals(mix, fleet, "small")
-        for name in small.participants & fleet.participants
-    )
+    return not any("stock" in job.participants & fleet.participants for job in _find_rivals(mix, fleet, "job"))
 
 
 def _compute_rate_alone(mix: Mix, fleet: Program) -> float:
