@@ -23,7 +23,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.steps import pool as pools
 from raftcoord.steps import worker as workers
-from raftcoord.steps.pool import SessionPool, mark_background_thread
+from raftcoord.steps.pool import SessionPool, mark_worker_thread
 from raftcoord.steps.setup import create_missing_marker_tables
 from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.tools.database_servers import DatabaseServer
@@ -45,6 +45,10 @@ IDLE = [
     ("client", {}, 1),
 ]
 """The entry point, its options, and the connections of an idle process with a cluster URL."""
+
+
+def mark_background() -> None:
+    mark_worker_thread(is_background=True)
 
 
 @pytest.mark.slow("it starts a program for each row")
@@ -165,9 +169,9 @@ def overlap(pool: SessionPool, first: Callable[[], object], second: Callable[[],
     ("first", "second", "turn_s", "sessions"),
     [
         (int, int, 60, 2),
-        (mark_background_thread, int, 60, 1),
-        (int, mark_background_thread, 60, 1),
-        (int, mark_background_thread, 0.01, 2),
+        (mark_background, int, 60, 1),
+        (int, mark_background, 60, 1),
+        (int, mark_background, 0.01, 2),
     ],
 )
 def test_background_thread_waits_for_shared_session_before_connecting(
@@ -207,7 +211,7 @@ def test_worker_is_not_starved_on_full_server(postgresql: DatabaseServer, monkey
     with (
         closing(SessionPool(connect, is_file=False)) as pool,
         ThreadPoolExecutor(2) as requests,
-        ThreadPoolExecutor(1, initializer=mark_background_thread) as worker,
+        ThreadPoolExecutor(1, initializer=mark_background) as worker,
     ):
         pool.run(queue_others)
     assert served == [1, 2, 3]

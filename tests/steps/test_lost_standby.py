@@ -59,3 +59,11 @@ def test_commit_that_began_later_does_not_refuse_connections(replicated: Replica
             thread.submit(execute, other, "INSERT INTO accounts VALUES ('carol', 1)")
             until(replicated.count_waiting)
             assert pool.run(lambda session: execute(session, "SELECT 1", reads=True)).rows == [(1,)]
+
+
+def test_request_can_read_while_its_earlier_commit_waits(replicated: Replicated) -> None:
+    pool = SessionPool(partial(drivers.connect, replicated.bank.url), is_file=False)
+    with closing(pool), replicated.without_standby():
+        with pytest.raises(ConnectionLost):
+            pool.run(lambda session: execute(session, "INSERT INTO accounts VALUES ('bob', 1)"))
+        assert pool.run(lambda session: execute(session, "SELECT 1", reads=True)).rows == [(1,)]
