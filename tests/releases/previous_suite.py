@@ -33,7 +33,25 @@ DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py"
 REPLACED: Final[tuple[str, ...]] = ()
 """Files that used a private name which no longer exists. They come from this release too."""
 
-EXCLUDED: Final[dict[str, tuple[str, ...]]] = {}
+EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
+    "It expects an exact log, but a participant's start now warns that the test's server does not sync its commits.": (
+        *(
+            f"tests/participants/{test}[{server}"
+            for test in (
+                "test_clusters.py::test_unserved_cluster_branches_are_reported",
+                "test_database.py::test_exception_votes_no_and_rolls_back",
+                "test_sharing.py::test_expired_requests_name_an_undeclared_attribute_once",
+            )
+            for server in ("postgresql", "mariadb")
+        ),
+        "tests/participants/test_hosted.py::test_new_tables_are_closed_to_anonymous_visitors",
+        "tests/participants/test_hosted.py::test_advice_closes_open_tables",
+    ),
+    "It expects asynchronous or scoped sessions to be refused.": tuple(
+        f"tests/participants/orm/test_adapters.py::test_unsupported_sessions_are_refused_at_the_start[{case}]"
+        for case in ("async", "flask")
+    ),
+}
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
 
