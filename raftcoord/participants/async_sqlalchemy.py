@@ -210,13 +210,13 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
                 result = self._wait(lambda: self._call_and_commit(function, *arguments, **keywords))
         except Exception as error:
             if self._is_interrupted and not isinstance(error, ConnectionLost):
-                raise _make_interruption_error(function) from error
+                raise _make_interruption_error(function, f"raised {error!r:.200}") from error
             raise
         finally:
             if self._is_interrupted:
                 self.close()  # the loop may still be closing it, so no statement may follow
         if self._is_interrupted:
-            raise _make_interruption_error(function)
+            raise _make_interruption_error(function, "returned")
         return result
 
     async def _call_and_commit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
@@ -260,8 +260,8 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
             driver_session.close()
 
 
-def _make_interruption_error(function: object) -> QueryInterrupted:
+def _make_interruption_error(function: object, ending: str) -> QueryInterrupted:
     return QueryInterrupted(
-        f"{name_of(function)} has cancelled one of its queries, for example with asyncio.timeout, or has ended while "
-        "one was running. SQLAlchemy has therefore closed its connection"
+        f"{name_of(function)} {ending}. Its connection was closed, because it has cancelled one of its queries, for "
+        "example with asyncio.timeout, or because one of its tasks could still use it"
     )

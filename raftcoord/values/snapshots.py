@@ -421,9 +421,8 @@ def _get_new_private_defaults(kind: Any, stored: Collection[str], unset: Collect
         for name, each in kind.__private_attributes__.items()
         if name not in stored
     }
-    if unset is None:
-        unset = [name for name, each in defaults.items() if each is PydanticUndefined]
-    return {name: each for name, each in defaults.items() if name not in unset}
+    may_be_unset = defaults if unset is None else unset
+    return {name: each for name, each in defaults.items() if each is not PydanticUndefined or name not in may_be_unset}
 
 
 def refuse_if_unrestorable(field: RemovedField) -> None:

@@ -12,9 +12,9 @@ import raftcoord
 from raftcoord.databases import drivers
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.session import execute
+from raftcoord.databases.session import DriverSession, execute
 from raftcoord.steps.home import Home
-from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.pool import SessionPool, mark_worker_thread
 from raftcoord.steps.states import JobState
 from raftcoord.steps.worker import StepWorker
 from tests.resolver.lost_standby import Replicated, replicated
@@ -29,6 +29,10 @@ pytestmark = pytest.mark.slow("it starts two servers, and waits for a time limit
 @raftcoord.task(name="test-lost-standby")
 def do_nothing(key: str) -> None:
     pass
+
+
+def run_sql(sql: str, session: DriverSession) -> None:
+    execute(session, sql)
 
 
 def test_worker_stops_writing_and_resumes(replicated: Replicated, caplog: pytest.LogCaptureFixture) -> None:
@@ -49,7 +53,8 @@ def test_commit_that_began_later_does_not_refuse_connections(replicated: Replica
     """A slow standby always has such commits."""
     url = replicated.bank.url
     pool = SessionPool(partial(drivers.connect, url), is_file=False)
-    with closing(pool), closing(drivers.connect(url)) as other, ThreadPoolExecutor(1) as thread:
+    worker = ThreadPoolExecutor(1, initializer=partial(mark_worker_thread, is_background=True))
+    with closing(pool), worker, closing(drivers.connect(url)) as other, ThreadPoolExecutor(1) as thread:
         other.answer_s = None
         with replicated.without_standby(), pytest.raises(ConnectionLost):
             pool.run(lambda session: execute(session, "INSERT INTO accounts VALUES ('bob', 1)"))
@@ -58,7 +63,7 @@ def test_commit_that_began_later_does_not_refuse_connections(replicated: Replica
         with replicated.without_standby():
             thread.submit(execute, other, "INSERT INTO accounts VALUES ('carol', 1)")
             until(replicated.count_waiting)
-            assert pool.run(lambda session: execute(session, "SELECT 1", reads=True)).rows == [(1,)]
+            assert worker.submit(pool.run, partial(run_sql, "SELECT 1")).exception() is None
 
 
 def test_request_can_read_while_its_earlier_commit_waits(replicated: Replicated) -> None:
@@ -67,3 +72,14 @@ def test_request_can_read_while_its_earlier_commit_waits(replicated: Replicated)
         with pytest.raises(ConnectionLost):
             pool.run(lambda session: execute(session, "INSERT INTO accounts VALUES ('bob', 1)"))
         assert pool.run(lambda session: execute(session, "SELECT 1", reads=True)).rows == [(1,)]
+
+
+def test_worker_does_not_write_on_the_session_of_a_request(replicated: Replicated) -> None:
+    pool = SessionPool(partial(drivers.connect, replicated.bank.url), is_file=False)
+    worker = ThreadPoolExecutor(1, initializer=partial(mark_worker_thread, is_background=True))
+    with closing(pool), worker, replicated.without_standby():
+        for name in ("bob", "carol"):
+            write = worker.submit(pool.run, partial(run_sql, f"INSERT INTO accounts VALUES ('{name}', 1)"))
+            assert isinstance(write.exception(), ConnectionLost)
+            pool.run(partial(run_sql, "SELECT 1"))  # this leaves a session in the pool
+        assert replicated.count_waiting() == 1

@@ -227,6 +227,19 @@ def test_task_with_the_drivers_connection_stores_nothing_after_a_refusal(start: 
 
 
 @on_sqlite
+def test_confirm_with_the_drivers_connection_reports_its_own_error(start: Any) -> None:
+    async def fail(session: AsyncSession) -> None:
+        await (await session.connection()).get_raw_connection()
+        raise ValueError("bad price")
+
+    shop = start()
+    shop.function = fail
+    txid = TxId.new()
+    assert shop.send(Prepare(txid, "confirm", wall_ms() + 30_000)) == Vote.yes()
+    assert "bad price" in str(shop.send(Commit(txid)))
+
+
+@on_sqlite
 def test_session_can_commit_in_another_task(url: str, driver: str) -> None:
     class ShieldedSession(AsyncSession):
         async def commit(self) -> None:

@@ -61,6 +61,33 @@ def test_unset_private_attribute_stays_unset(pair: Pair) -> None:
     pair.same(sell_to_a_new_member, result=[False, False])
 
 
+def confirm_after_gaining_a_default() -> list[int]:
+    def define_order(discount: Any) -> type:
+        return type("Order", (pydantic.BaseModel,), {"model_config": {"extra": "forbid"}, "_discount": discount})
+
+    seen = []
+
+    class Before(Shop):
+        payload = define_order(pydantic.PrivateAttr())
+
+    class After(Shop):
+        payload = define_order(pydantic.PrivateAttr(0))
+
+        def confirm(self, db: Any, order: Any) -> None:
+            seen.append(order._discount)
+
+    txid = TxId.new()
+    with closing(Before("club", "sqlite:///club.db")) as before:
+        before.prepare(txid, {})
+    with closing(After("club", "sqlite:///club.db")) as after:
+        after.commit(txid)
+    return seen
+
+
+def test_unset_private_attribute_receives_its_new_default(pair: Pair) -> None:
+    pair.same(confirm_after_gaining_a_default, result=[0])
+
+
 def refuse_without_reading_the_catalog(url: str) -> str:
     class Strict(Shop):
         def reserve(self, db: Any, order: Any) -> None:
@@ -81,7 +108,9 @@ def test_refusal_needs_no_access_to_the_prepared_statements(pair: Pair, postgres
     pair.same(refuse_without_reading_the_catalog, postgresql, result="not a number")
 
 
-def find_schema_of_a_pool_subclass(url: str) -> list[str]:
+def inspect_pool_subclass(url: str) -> list[Any]:
+    """Return the schemas of two requests, and the number of connections that they use."""
+
     class SchemaPool(sa.NullPool):
         def connect(self) -> Any:
             connection = super().connect()
@@ -90,17 +119,19 @@ def find_schema_of_a_pool_subclass(url: str) -> list[str]:
             return connection
 
     schemas = []
+    pids = set()
 
     class Probe(Shop):
         def reserve(self, session: Any, order: Any) -> None:
             schemas.append(session.scalar(sa.func.current_schema()))
+            pids.add(session.scalar(sa.func.pg_backend_pid()))
 
     engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=SchemaPool)
     with closing(Probe("shop", SqlAlchemyDatabase(sessionmaker(engine)))) as shop:
         shop.prepare(TxId.new(), None)
         shop.prepare(TxId.new(), None)
-    return schemas
+    return [*schemas, len(pids)]
 
 
 def test_subclass_of_null_pool_sets_its_connections_up(pair: Pair, postgresql: DatabaseServer) -> None:
-    pair.same(find_schema_of_a_pool_subclass, postgresql, result=["app", "app"])
+    pair.same(inspect_pool_subclass, postgresql, result=["app", "app", 1])
