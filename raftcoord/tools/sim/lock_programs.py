@@ -201,8 +201,13 @@ class LockPrograms:
 
         The timeouts are long, so that a retry cannot hide a lost notification.
         """
+        outer = client.lock(wanted[0], timeout=60.0, ttl=2.0)
+        nodes = outer._locking.nodes
+        failed_requests = nodes.unconfirmed_locks
         try:
-            async with client.lock(wanted[0], timeout=60.0, ttl=2.0):
+            async with outer:
+                if nodes.unconfirmed_locks != failed_requests:  # a deadlock over it may end only at the timeout
+                    return False
                 await asyncio.sleep(0.01)
                 async with client.lock(wanted[1], timeout=60.0, ttl=2.0):
                     self.count_outcome("both in the end")

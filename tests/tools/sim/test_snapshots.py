@@ -70,3 +70,7 @@ def test_planted_snapshot_bug_is_found(name: str) -> None:
             assert invariant == "together"
             return
     raise AssertionError(f"not found in {PATIENCE} seeds")
+
+
+def test_final_locks_tolerate_a_deadlock_that_a_failed_node_hides() -> None:
+    assert run(nullcontext, 769631578, settings)[0] == ""
