@@ -168,6 +168,7 @@ class Night:
             done = self.call(*command)
             if done.code:
                 again = [line.strip() for line in done.lines if line.strip().startswith("raftcoord sim replay")]
+                again = [line for line in again if " --plan " not in line]  # that is the same seed with fewer faults
                 self.failed += again or [shown(command)]
                 return
             self.tested["seeds"] += count

@@ -82,6 +82,14 @@ def test_failed_story_prints_replay_command(monkeypatch: pytest.MonkeyPatch, tmp
 
 
 @pytest.mark.nightly
+def test_broken_seed_is_listed_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    night = Night(1.0, None, tmp_path)
+    lines = ["Run it again:", "  raftcoord sim replay 7", "  raftcoord sim replay 7 --plan plan.json"]
+    monkeypatch.setattr(night, "call", lambda *_: nightly.Done(6, lines))
+    night.hunt(1.0)
+    assert night.failed == ["raftcoord sim replay 7"]
+
+
 def test_each_failed_test_prints_rerun_command(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import pytest\n"
