@@ -298,6 +298,10 @@ class Author:
             body[0] = self.pick(Raise("refusal"), Block([Interrupt("pause"), body[0], Raise("refusal")]))
         elif kind is Gather and self.one_in(3):  # work that runs while an unrelated savepoint is rolled back
             body[-1] = Try([Savepoint([Reserve(5) if self.has_worker else self.step(), Raise()])])
+        if kind is Gather and "sqlalchemy" in self.entry:
+            # Even a plain session cannot have savepoints in two tasks, because the end of one also commits the other.
+            for at in [at for at, each in enumerate(body) if find(each, Savepoint)][:-1]:
+                body[at] = self.step()
         return kind(body)
 
     def task(self) -> Task:
