@@ -69,7 +69,9 @@ class Shop:
         until(lambda: not self.client.admin.participants()[0].sessions, "the participant has left")
 
     def sell_one(self) -> None:
-        until(lambda: self.client.submit({"stock": 1}, wait="completed"), "a sale")
+        sale = until(lambda: self.client.submit({"stock": 1}, wait="completed"), "a sale")
+        # Until the ledger has the acknowledgement, the nodes can send the commit again.
+        until(lambda: str(sale.txid) not in self.run("raftcoord txn ls --state open"), "the sale to be finished")
 
     def read_stock(self) -> tuple[int, ...]:
         return read_rows(self.url, "SELECT free, held, sold FROM stock")[0]
