@@ -259,6 +259,8 @@ def test_commit_reproduces_rows_exactly(
                 assert "REPLACE" in sql
                 continue
             is_exact = is_exact and not any(word in sql for word in ('INTO "odd', "changes()", *NOT_DETERMINISTIC))
+            # The first row wins a conflict, and with this setting even an empty trigger changes the order of the rows.
+            is_exact = is_exact and not (ours["reverse_unordered_selects"] and sql.startswith("UPDATE OR "))
             assert outcome(plain.execute, sql, values) == said or not is_exact
         seen = dump(connection)
         if is_exact:
