@@ -179,9 +179,6 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
             return work()
         return self._wait(lambda: self._runner.run_sync(lambda _: work()))
 
-    def _control(self, method: Callable[[], object]) -> None:
-        self._run(method)
-
     def make_driver_session(self) -> DriverSession:
         if self._driver_session is None:
             self._driver_session = SESSIONS[self._engine.dialect.driver](self.driver, self._engine, self._run)
