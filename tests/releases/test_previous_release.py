@@ -17,16 +17,7 @@ from tests.databases.banks import Bank, SqliteBank
 from tests.databases.conftest import pg
 from tests.participants.mongodb import support as mongodb
 from tests.participants.redis.support import running
-from tests.releases.commits import (
-    LATEST,
-    RELEASE_0_5,
-    RELEASE_0_6,
-    RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASE_0_11,
-)
+from tests.releases.commits import LATEST, RELEASE_0_5, RELEASE_0_6, list_older_releases
 from tests.releases.node_of_a_release import FIRST, MODULE
 from tests.releases.sources import ROOT, python_of, unpack
 from tests.support.shell import Shell
@@ -51,10 +42,7 @@ CALLS = [
 ]
 
 
-@pytest.fixture(
-    scope="module",
-    params=[LATEST, RELEASE_0_11, RELEASE_0_10, RELEASE_0_9, RELEASE_0_8, RELEASE_0_7, RELEASE_0_6, RELEASE_0_5],
-)
+@pytest.fixture(scope="module", params=[LATEST, *list_older_releases(RELEASE_0_5)])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -92,9 +80,7 @@ def test_redis_branches_are_finished_once(releases: tuple[Path, Path], tmp_path:
 
 
 @pytest.mark.slow("it starts mongod")
-@pytest.mark.parametrize(
-    "revision", [LATEST, RELEASE_0_11, RELEASE_0_10, RELEASE_0_9, RELEASE_0_8, RELEASE_0_7, RELEASE_0_6]
-)
+@pytest.mark.parametrize("revision", [LATEST, *list_older_releases(RELEASE_0_6)])
 def test_mongodb_branches_are_finished_once(
     revision: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -155,10 +141,7 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
     "release",
     [
         LATEST,
-        *(
-            pytest.param(each, marks=pytest.mark.nightly)
-            for each in (RELEASE_0_11, RELEASE_0_10, RELEASE_0_9, RELEASE_0_8, RELEASE_0_7, RELEASE_0_6, RELEASE_0_5)
-        ),
+        *(pytest.param(each, marks=pytest.mark.nightly) for each in list_older_releases(RELEASE_0_5)),
     ],
     indirect=True,
 )
