@@ -86,12 +86,12 @@ def verify_not_prepared(session: DriverSession, records: Records, txid: TxId) ->
 
 def _read_current_state(session: DriverSession, records: Records, txid: TxId) -> BranchState:
     """Read a branch's state outside a transaction. A Galera node first applies the commits of the others."""
-    if statements := session.database.statements.own.catch_up:
-        try:
-            execute(session, *statements)
-        except SqlError as error:
-            if error.code != _UNKNOWN_VARIABLE:
-                raise
+    try:
+        for sql in session.database.statements.own.catch_up:  # only the last of combined statements may return rows
+            execute(session, sql)
+    except SqlError as error:
+        if error.code != _UNKNOWN_VARIABLE:
+            raise
     return records.find(session, txid)[0]
 
 

@@ -13,6 +13,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from raftcoord import connect_with
 from raftcoord.databases import drivers
+from raftcoord.databases.database import Database
+from raftcoord.databases.mariadb import DATABASE
 from raftcoord.databases.session import execute
 from raftcoord.errors import StorageError
 from raftcoord.participants.connection_check import ConnectionCheck
@@ -258,6 +260,27 @@ def test_stale_read_of_a_group_is_not_damage(own_mariadb: Any, monkeypatch: pyte
 def test_missing_branch_on_the_primary_is_damage(site: Site) -> None:
     with pytest.raises(NotPrepared):
         site.journal.commit(TxId.new())
+
+
+@pytest.mark.parametrize("driver", ["mysql-connector", "mysqlclient", "mariadb"])
+def test_loss_and_damage_are_reported_with_each_mariadb_driver(
+    mariadb: Any, driver: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Both follow a second read, before which a Galera node catches up."""
+    chosen = next(each for each in DATABASE.drivers if each.name == driver)
+    if not chosen.installed:
+        pytest.skip(f"NOT TESTED: the driver {driver}, which is not installed")
+    monkeypatch.setattr(Database, "synchronous_driver", lambda _: chosen)
+    site = Site(mariadb, "url")
+    with closing(site.journal):
+        copy_rows(site.first, site.second, *TABLES)
+        lost = site.prepare()
+        site.point_at(site.second)
+        site.journal.commit(site.prepare())
+        (error,) = list_errors(caplog)
+        assert str(lost) in error
+        with pytest.raises(NotPrepared):
+            site.journal.commit(lost)
 
 
 def count_statements(site: Site) -> list[int]:
