@@ -99,7 +99,7 @@ def test_examples_fit_the_column(address: str, width: int) -> None:
 def test_site_is_searchable_and_fits_a_phone(address: str) -> None:
     with browser() as opened:
         page = opened.open(f"{address}guides/concepts.html", width=390)
-        page.until("[...document.images].filter(image => image.naturalWidth).length === 3")
+        page.until("document.images.length > 0 && [...document.images].every(image => image.naturalWidth)")
         assert page.value("document.documentElement.scrollWidth") <= 390
         page.open(f"{address}?q=appendfsync")
         page.until("!!document.querySelector('.md-search-result a[href*=\"reference/redis\"]')")
