@@ -21,7 +21,8 @@ def _bounded(path: str, given: Any) -> None:
     if not isinstance(given, dict):
         return
     time_ms = given.get("timeout_ms")
-    if type(time_ms) in (int, float, str) and str(time_ms).isdigit() and 1 <= int(time_ms) <= 600_000:
+    digits = str(time_ms).removesuffix(".0") if type(time_ms) is float else str(time_ms)
+    if digits.isdecimal() and 1 <= int(digits) <= 600_000:
         given["timeout_ms"] = type(time_ms)(_WAITS_MS.get(path, 5_000))
 
 
@@ -65,6 +66,8 @@ def before_call(context: Any, case: Any, kwargs: Any) -> None:
             _replace_key_with_txid(case.body)
         else:
             _replace_nulls(case.body)
+    if isinstance(case.body, bytes) and not case.body.strip():
+        case.body += b"?"  # keeps it invalid: the node treats a blank body as an empty object
     if is_valid and isinstance(case.body, dict):
         case.body.update(_limit_integers(case.body))
     _bounded(case.operation.path, case.body)
