@@ -42,13 +42,13 @@ BROKEN = (
     Expected("orders", "tasks", "1 call of the task confirm", "answered 503", "raftcoord job ls"),
     Expected("orders", "messages", "1 outbox message of the topic orders", "500", "raftcoord outbox ls orders"),
     Expected("voucher", "branches", "1 branch of the participant voucher", "answered 503", "raftcoord txn why"),
-    Expected("points", "branches", "1 branch of the participant points", "does not respond", "Start it"),
+    Expected("points", "branches", "1 branch of the participant points", "does not respond", "Start the participant"),
 )
 KILLED = (
     BROKEN[0]._replace(next_step="raftcoord worker MODULE"),
     BROKEN[1]._replace(next_step="raftcoord worker MODULE"),
     BROKEN[2]._replace(next_step="raftcoord outbox run orders --to orders=URL"),
-    BROKEN[3]._replace(next_step="Start it"),
+    BROKEN[3]._replace(next_step="Start the participant"),
     BROKEN[4],
 )
 
