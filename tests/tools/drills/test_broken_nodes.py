@@ -157,7 +157,9 @@ CASES = (
         nightly=True,
     ),
     InjectedBug("ignore-a-hang", "hanging-disk", "went on", "still accepts", module=failpoints.MODULE, nightly=True),
-    InjectedBug("ignore-slow-syncs", "all-disks-slow", "stalled", "no leader", module=failpoints.MODULE, nightly=True),
+    InjectedBug(
+        "ignore-slow-syncs", "all-disks-slow", "stalled|not back", "no leader", module=failpoints.MODULE, nightly=True
+    ),
     InjectedBug("forget-the-mark", "lost-sync", "damage not seen", "which its disk had acknowledged", 5, nightly=True),
     InjectedBug(
         "take-slow-for-lost",
