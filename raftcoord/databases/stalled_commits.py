@@ -15,7 +15,8 @@ from raftcoord.databases.session import DriverSession, execute
 
 _POSTGRESQL_QUERY: Final = (
     "SELECT 'a synchronous standby (synchronous_standby_names: ' || current_setting('synchronous_standby_names') "
-    "|| ')' FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - interval '{seconds} s' LIMIT 1"
+    "|| ')' FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND datname = current_database() "
+    "AND usename = session_user AND query_start < now() - interval '{seconds} s' LIMIT 1"
 )
 # A write in autocommit mode and XA COMMIT wait too, and only their state shows it.
 _MARIADB_QUERY: Final = (

@@ -1,9 +1,13 @@
-"""Only a waiting COMMIT counts as a stalled commit."""
+"""Only a waiting COMMIT that the program may have sent counts as a stalled commit."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+
+import pytest
 
 from raftcoord.databases import drivers
 from raftcoord.databases.session import execute
@@ -12,6 +16,44 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.support.until import until
 
 FIND_QUERY = "SELECT 1 FROM information_schema.processlist WHERE state = 'User lock' AND time >= 1"
+
+
+def describe_after_loss(url: str) -> str:
+    stalled = StalledCommits(stalled_s=0.0)
+    stalled.record_lost_connection()
+    with closing(drivers.connect(url)) as session:
+        return stalled.describe(session)
+
+
+@pytest.fixture
+def primary() -> Iterator[DatabaseServer]:
+    """A PostgreSQL without its standby. A commit waits only if its session asks for that."""
+    settings = {"synchronous_standby_names": "nobody", "synchronous_commit": "local"}
+    server = DatabaseServer("postgresql", settings=settings)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()
+
+
+def test_commit_of_another_database_or_user_does_not_count(primary: DatabaseServer) -> None:
+    shop_url, reports_url = primary.create_database("shop"), primary.create_database("reports")
+    with (
+        closing(drivers.connect(shop_url)) as session,
+        closing(drivers.connect(shop_url)) as waiting,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        execute(session, "CREATE ROLE monitor LOGIN PASSWORD 'secret' IN ROLE pg_monitor")
+        execute(session, "CHECKPOINT")  # commits wait only after the checkpointer has read the setting
+        execute(waiting, "SET synchronous_commit = on")
+        pool.submit(execute, waiting, "CREATE TABLE orders ()")
+        try:
+            until(lambda: describe_after_loss(shop_url), "the commit to wait")
+            assert describe_after_loss(reports_url) == ""
+            assert describe_after_loss(re.sub("//.*@", "//monitor:secret@", shop_url)) == ""
+        finally:
+            execute(session, "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
 
 
 def test_query_that_ends_in_the_word_commit_is_not_a_commit(own_mariadb: DatabaseServer) -> None:
@@ -24,8 +66,6 @@ def test_query_that_ends_in_the_word_commit_is_not_a_commit(own_mariadb: Databas
         execute(session, "DO GET_LOCK('report', 0)")
         pool.submit(execute, other, "SELECT GET_LOCK('report', 30) AS git_commit")
         until(lambda: execute(session, FIND_QUERY, reads=True).rows, "the query to wait")
-        stalled = StalledCommits(stalled_s=0.0)
-        stalled.record_lost_connection()
-        trouble = stalled.describe(session)
+        trouble = describe_after_loss(url)
         execute(session, "DO RELEASE_LOCK('report')")
     assert trouble == ""
