@@ -133,8 +133,11 @@ def test_statement_instead_of_a_function_is_refused(url: str) -> None:
 
 @on_postgresql
 def test_isolation_level_that_would_be_ignored_is_refused(url: str) -> None:
+    def configure(db: Any) -> None:
+        db.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+
     with pytest.raises(StorageError, match="SET default_transaction_isolation"):
-        Reader("reader", url, configure=lambda db: db.set_isolation_level(psycopg.IsolationLevel.SERIALIZABLE))
+        Reader("reader", url, configure=configure)
 
 
 @on_sqlite
