@@ -125,7 +125,11 @@ class _UnnamedStatementSession(AsyncpgSession):
     """Reads without asyncpg's cache. A pooler would lose its named statements, and no query is repeated anyway."""
 
     async def _fetch(self, sql: str) -> Any:
-        return await (await self.connection.prepare(sql, name="")).fetch()
+        prepared = await self.connection.prepare(sql, name="")
+        # A pooler switches sessions here if asyncpg has closed an earlier statement, so the SQL must be sent again.
+        with suppress(AttributeError):  # before asyncpg 0.29
+            prepared._state.mark_unprepared()
+        return await prepared.fetch()
 
 
 class _AsyncpgSession(_PostgreSqlSession):

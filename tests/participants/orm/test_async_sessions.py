@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import anyio
+import asyncpg
 import pytest
 import sqlalchemy as sa
+from packaging.version import Version
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -23,8 +25,10 @@ from raftcoord import AsyncClient, testing
 from raftcoord._internal.env import wall_ms
 from raftcoord.config import Config
 from raftcoord.databases import drivers
+from raftcoord.databases.programs import Statement
 from raftcoord.databases.session import execute
 from raftcoord.participants import connections
+from raftcoord.participants.async_drivers import _UnnamedStatementSession
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Commit, ParticipantFailed, Prepare, Request
 from raftcoord.participants.serve import serve_in_thread
@@ -121,12 +125,14 @@ async def time_out_in_query(session: AsyncSession) -> None:
 
 
 @on_all
-def test_function_that_times_out_its_query_fails_once(start: Any, url: str) -> None:
+def test_function_that_times_out_its_query_fails_once(start: Any, url: str, driver: str) -> None:
     shop = start()
     vote = shop.order(time_out_in_query)
     assert vote.kind is VoteKind.NO
     assert "has cancelled one of its queries" in vote.reason
     assert shop.calls == 1
+    if driver == "aiosqlite" and Version(sa.__version__) < Version("2.0.59"):
+        pytest.skip("the next order needs SQLAlchemy 2.0.59, which unlocks the file after a cancelled query")
     assert shop.order(lambda session: insert(session, 2)) == Vote.yes()
     assert stored(url) == [2]
 
@@ -360,6 +366,13 @@ def test_refusal_is_undone_with_an_autocommit_engine(start: Any, url: str) -> No
     assert stored(url) == [2]
 
 
+def open_pooled_sessions(through: str) -> None:
+    """Give the pooler several sessions to choose from."""
+    with ExitStack() as busy:
+        for _ in range(3):
+            execute(busy.enter_context(closing(drivers.connect(through))), "BEGIN", "SELECT 1")
+
+
 UNIQUE_NAMES = {"prepared_statement_name_func": lambda: f"__asyncpg_{uuid.uuid4()}__"}
 
 
@@ -375,14 +388,29 @@ def test_setups_for_pgbouncer_work(start: Any, url: str, postgresql: Any, option
     with closing(Pooler(postgresql)) as pooler, ExitStack() as stack:
         until(pooler.is_ready, "a connection through PgBouncer")
         through = pooler.url(url.rpartition("/")[2])
-        with ExitStack() as busy:  # so that the pooler has several sessions to choose from
-            for _ in range(3):
-                execute(busy.enter_context(closing(drivers.connect(through))), "BEGIN", "SELECT 1")
+        open_pooled_sessions(through)
         shop = stack.enter_context(closing(start(through, **options)))
         for number in range(12):
             assert shop.order(lambda session, number=number: insert(session, number)) == Vote.yes()
             assert len(shop.prepared()) == number + 1
         assert shop.calls == 12
+
+
+def test_read_through_a_pooler_survives_a_discarded_statement(postgresql: Any) -> None:
+    """asyncpg closes it while it prepares the next one, and the pooler then switches to another session."""
+
+    async def read(through: str) -> object:
+        connection = await asyncpg.connect(through)
+        try:
+            await (await connection.prepare("SELECT 1", name=f"discarded_{uuid.uuid4().hex}")).fetch()
+            return (await _UnnamedStatementSession(connection).execute(Statement("SELECT 2", reads=True))).rows
+        finally:
+            await connection.close()
+
+    with closing(Pooler(postgresql)) as pooler:
+        until(pooler.is_ready, "a connection through PgBouncer")
+        open_pooled_sessions(pooler.url("postgres"))
+        assert asyncio.run(read(pooler.url("postgres"))) == [(2,)]
 
 
 @on_sqlite
