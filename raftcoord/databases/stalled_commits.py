@@ -16,7 +16,8 @@ from raftcoord.databases.session import DriverSession, execute
 _POSTGRESQL_QUERY: Final = (
     "SELECT 'a synchronous standby (synchronous_standby_names: ' || current_setting('synchronous_standby_names') "
     "|| ')' FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND datname = current_database() "
-    "AND usename = session_user AND query_start < now() - interval '{seconds} s' LIMIT 1"
+    "AND usename = session_user AND query_start < now() - interval '{seconds} s' "
+    "AND ({always_waits} OR current_setting('synchronous_commit') NOT IN ('off', 'local')) LIMIT 1"
 )
 # A write in autocommit mode and XA COMMIT wait too, and only their state shows it.
 _MARIADB_QUERY: Final = (
@@ -37,10 +38,14 @@ class StalledCommits:
 
     A commit counts if it had waited for ``stalled_s`` when a connection was lost, so that must be less than the
     program's time limit. Later commits do not count, because a slow standby always has some.
+
+    ``always_waits`` means that the program overrides PostgreSQL's ``synchronous_commit``. Otherwise that setting may
+    keep its commits from waiting, and then the waiting ones belong to other programs.
     """
 
-    def __init__(self, stalled_s: float) -> None:
+    def __init__(self, stalled_s: float, *, always_waits: bool = True) -> None:
         self._stalled_s = stalled_s
+        self._always_waits = always_waits
         self._lost_at = 0.0
         self._cleared_loss_at = 0.0
         """The last value of ``_lost_at`` for which no commit was waiting."""
@@ -59,7 +64,7 @@ class StalledCommits:
         if lost_at == self._cleared_loss_at or query is None:
             return ""
         with suppress(SqlError):  # a shared server may hide its sessions
-            sql = query.format(seconds=int(monotonic() - lost_at + self._stalled_s))
+            sql = query.format(seconds=int(monotonic() - lost_at + self._stalled_s), always_waits=self._always_waits)
             if rows := execute(session, sql, reads=True).rows:
                 return f"its commits are waiting for {to_text(rows[0][0])}. Start the standby if it is down"
         self._cleared_loss_at = lost_at

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
@@ -38,3 +39,20 @@ def test_relay_leaves_one_session_and_resumes(
         write(replicated.bank.url, ["bob"])
         until(lambda: not count_unsent(session, "orders", 10))
     assert [each.key for each in target.taken] == ["alice", "bob"]
+
+
+@pytest.mark.slow("it starts two servers, and lets a commit wait")
+@pytest.mark.parametrize("replicated", ["postgresql"], indirect=True)
+def test_relay_whose_commits_do_not_wait_keeps_sending(replicated: Replicated) -> None:
+    """One of the application's commits is waiting when the relay loses its connection."""
+    bank, target = replicated.bank, Remembering()
+    local_url = f"{bank.url}?options=-csynchronous_commit%3Dlocal"
+    has_waited = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - interval '2 s'"
+    with speaking(bank.url), relaying(f"{local_url}&application_name=relay", target), ThreadPoolExecutor(1) as pool:
+        with replicated.without_standby():
+            pool.submit(write, bank.url, ["alice"])
+            until(lambda: bank.sql(has_waited))
+            assert bank.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'relay'")
+            write(local_url, ["bob"])
+            until(lambda: [each.key for each in target.taken] == ["bob"])
+        until(lambda: [each.key for each in target.taken] == ["bob", "alice"])
