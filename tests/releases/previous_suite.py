@@ -30,7 +30,7 @@ NOT_PUBLIC: Final = {
 DOUBLES: Final = ("tests/node/local_consensus.py", "tests/client/scripted_io.py")
 """Helpers that implement a private interface, and therefore come from this release."""
 
-REPLACED: Final[tuple[str, ...]] = ()
+REPLACED: Final[tuple[str, ...]] = ("tests/steps/test_connection_budget.py",)
 """Files that used a private name which no longer exists. They come from this release too."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
