@@ -23,7 +23,7 @@ _POSTGRESQL_QUERY: Final = (
 _MARIADB_QUERY: Final = (
     "SELECT 'a semi-synchronous standby, or for the disk' FROM information_schema.processlist "
     "WHERE (UPPER(info) REGEXP '(^|;) *COMMIT$' OR state LIKE 'Waiting for semi-sync ACK%') AND time >= {seconds} "
-    "LIMIT 1"
+    "AND ({always_waits} OR db = DATABASE()) LIMIT 1"
 )
 _QUERIES: Final = {"postgresql": _POSTGRESQL_QUERY, "mariadb": _MARIADB_QUERY, "mysql": _MARIADB_QUERY}
 """Each describes the standby, or returns no row unless a commit of this user has been waiting for ``{seconds}``."""
@@ -39,8 +39,8 @@ class StalledCommits:
     A commit counts if it had waited for ``stalled_s`` when a connection was lost, so that must be less than the
     program's time limit. Later commits do not count, because a slow standby always has some.
 
-    ``always_waits`` means that the program overrides PostgreSQL's ``synchronous_commit``. Otherwise that setting may
-    keep its commits from waiting, and then the waiting ones belong to other programs.
+    Without ``always_waits``, the program's commits may be exempt from waiting, by PostgreSQL's ``synchronous_commit``
+    or MariaDB's ``binlog_ignore_db``. The waiting ones then belong to other programs, and do not count.
     """
 
     def __init__(self, stalled_s: float, *, always_waits: bool = True) -> None:

@@ -11,7 +11,7 @@ from raftcoord.outbox.messages import count_unsent
 from tests.databases.pooler import Pooler
 from tests.outbox.programs import write
 from tests.outbox.targets import Remembering, relaying, speaking
-from tests.resolver.lost_standby import Replicated, replicated
+from tests.resolver.lost_standby import UNREPLICATED_DATABASE, Replicated, replicated
 from tests.support.until import until
 
 __all__ = ["replicated"]
@@ -56,3 +56,19 @@ def test_relay_whose_commits_do_not_wait_keeps_sending(replicated: Replicated) -
             write(local_url, ["bob"])
             until(lambda: [each.key for each in target.taken] == ["bob"])
         until(lambda: [each.key for each in target.taken] == ["bob", "alice"])
+
+
+@pytest.mark.slow("it starts two servers, and lets a commit wait")
+@pytest.mark.parametrize("replicated", ["mariadb"], indirect=True)
+def test_relay_of_a_database_that_is_not_replicated_keeps_sending(replicated: Replicated) -> None:
+    """Another database's commit is waiting when the relay loses its connection."""
+    bank, target = replicated.bank, Remembering()
+    local_url = replicated.primary.create_database(UNREPLICATED_DATABASE)
+    sessions = "SELECT id FROM information_schema.processlist WHERE "
+    with speaking(bank.url), relaying(local_url, target), ThreadPoolExecutor(1) as pool, replicated.without_standby():
+        pool.submit(write, bank.url, ["alice"])
+        until(lambda: bank.sql(f"{sessions} state LIKE 'Waiting for semi-sync ACK%' AND time >= 2"))
+        [(relay_id,)] = bank.sql(f"{sessions} db = '{UNREPLICATED_DATABASE}'")
+        bank.sql(f"KILL {relay_id}")
+        write(local_url, ["bob"])
+        until(lambda: [each.key for each in target.taken] == ["bob"])

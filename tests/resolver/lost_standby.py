@@ -19,6 +19,8 @@ from tests.support.standby import hung, primary_and_standby
 from tests.support.until import until
 
 TIME_LIMIT_MS = 1_000
+UNREPLICATED_DATABASE = "unreplicated"
+"""On MariaDB, the commits of a database with this name never wait."""
 
 _BUSY_SESSIONS = {
     "postgresql": "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() "
@@ -64,7 +66,8 @@ def replicated_bank(kind: str) -> Iterator[Replicated]:
 def _semi_synchronous_pair() -> Iterator[tuple[DatabaseServer, DatabaseServer]]:
     waits = {"log-bin": "binlog", "rpl-semi-sync-master-enabled": "1", "rpl-semi-sync-master-timeout": "3600000"}
     with ExitStack() as stack:
-        primary = DatabaseServer("mariadb", settings={"server-id": "1", **waits})
+        settings = {"server-id": "1", "binlog-ignore-db": UNREPLICATED_DATABASE, **waits}
+        primary = DatabaseServer("mariadb", settings=settings)
         stack.callback(primary.stop)
         replica = DatabaseServer("mariadb", settings={"server-id": "2", "rpl-semi-sync-slave-enabled": "1"})
         stack.callback(replica.stop)
