@@ -68,8 +68,6 @@ class Application:
         if pool == "SingletonThreadPool" and cls.STACK is AsyncStack:  # SQLAlchemy refuses this combination
             pool = "default pool"
         listeners = [each for each in LISTENERS if rng.random() < 0.35]
-        if pool == "pool_recycle":  # its time of 0 rules out the second checkout that these listeners need
-            listeners = [each for each in listeners if each not in ("checkout", "engine_connect")]
         actions = ["write", "schema_translate_map", "commit and roll back", "joined session commits"]
         if "reset" in listeners or "checkin" in listeners:
             actions += ["tenant in the database's session"] * 2

@@ -229,6 +229,19 @@ def test_connection_that_the_pool_has_replaced_is_checked(url: str, postgresql: 
         shop.prepare(TxId.new(), None)
 
 
+@pytest.mark.parametrize("kind", ["postgresql"])
+def test_pool_that_always_recycles_keeps_what_a_checkout_listener_sets(url: str, start: Start) -> None:
+    seen = []
+    query = sa.text("SELECT current_setting('work_mem'), pg_backend_pid()")
+    engine = create_engine(url, pool_recycle=0)
+    event.listen(engine, "checkout", lambda driver, record, proxy: run(driver, "SET LOCAL work_mem = '77kB'"))
+    shop = start(engine, lambda session: seen.append(session.execute(query).one()))
+    order(shop)
+    order(shop)
+    assert [work_mem for work_mem, _ in seen] == ["77kB", "77kB"]
+    assert len({pid for _, pid in seen}) == 2
+
+
 @pytest.mark.parametrize("kind", ["sqlite"])
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_connection_in_the_pool_is_closed_before_a_fork(url: str, start: Start) -> None:
