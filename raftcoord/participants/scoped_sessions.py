@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar, Token
 from typing import Any, Final, NoReturn
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
@@ -19,6 +20,8 @@ from raftcoord.errors import ConfigError, LocalProtocolError
 
 _running: Final[ContextVar[BranchSession | None]] = ContextVar("raftcoord_branch_session", default=None)
 """The session of the function that is running."""
+_guarded: Final[WeakSet[sessionmaker[Any]]] = WeakSet()
+"""The factories that have the listener. ``event.contains`` takes a new factory for a freed one at the same address."""
 
 
 class ScopedSessions:
@@ -40,8 +43,9 @@ class ScopedSessions:
                 "engine. For Flask-SQLAlchemy, call db.init_app(app) first, and pass context=app.app_context"
             ) from error
         self._class = type("Session", (BranchSession, factory.class_), {})  # a subclass has the same listeners
-        if not event.contains(factory, "after_begin", _refuse_other_session):
+        if factory not in _guarded:
             event.listen(factory, "after_begin", _refuse_other_session, insert=True)
+            _guarded.add(factory)
 
     def _find_engine(self) -> Any:
         with self._context():

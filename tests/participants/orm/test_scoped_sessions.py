@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import gc
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -240,6 +241,24 @@ def test_use_outside_the_transaction_fails_and_stores_nothing(service: Service, 
     vote = service.order(sell_first)
     assert vote.kind is VoteKind.NO
     assert "LocalProtocolError" in vote.reason
+    assert service.take_rows() == []
+
+
+def test_factory_at_the_address_of_a_freed_one_is_checked_too(service: Service) -> None:
+    def create_factory() -> orm.sessionmaker[orm.Session]:
+        return orm.sessionmaker(service.engines[None])
+
+    earlier = [create_factory() for _ in range(50)]
+    addresses = set(map(id, earlier))
+    while earlier:
+        SqlAlchemyDatabase(orm.scoped_session(earlier.pop()))
+    gc.collect()
+    later = [create_factory()]
+    while id(later[-1]) not in addresses and len(later) < 10_000:
+        later.append(create_factory())
+    service.db.session = orm.scoped_session(later[-1])
+    service.database = SqlAlchemyDatabase(service.db.session)
+    assert service.order(call_the_factory, is_refused=True).kind is VoteKind.NO
     assert service.take_rows() == []
 
 
