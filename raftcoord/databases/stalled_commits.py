@@ -19,11 +19,12 @@ _POSTGRESQL_QUERY: Final = (
     "AND usename = session_user AND query_start < now() - interval '{seconds} s' "
     "AND ({always_waits} OR current_setting('synchronous_commit') NOT IN ('off', 'local')) LIMIT 1"
 )
-# A write in autocommit mode and XA COMMIT wait too, and only their state shows it.
+# Only its state shows that a write in autocommit mode waits, for the standby or behind another commit.
+# Another database's commits do not count, because binlog_ignore_db may exempt this one from waiting.
 _MARIADB_QUERY: Final = (
     "SELECT 'a semi-synchronous standby, or for the disk' FROM information_schema.processlist "
-    "WHERE (UPPER(info) REGEXP '(^|;) *COMMIT$' OR state LIKE 'Waiting for semi-sync ACK%') AND time >= {seconds} "
-    "AND ({always_waits} OR db = DATABASE()) LIMIT 1"
+    "WHERE (UPPER(info) REGEXP '(^|;) *COMMIT$|^XA (COMMIT|ROLLBACK) ' OR state LIKE 'Waiting for semi-sync ACK%' "
+    "OR state IN ('Commit', 'waiting for handler commit')) AND db <=> DATABASE() AND time >= {seconds} LIMIT 1"
 )
 _QUERIES: Final = {"postgresql": _POSTGRESQL_QUERY, "mariadb": _MARIADB_QUERY, "mysql": _MARIADB_QUERY}
 """Each describes the standby, or returns no row unless a commit of this user has been waiting for ``{seconds}``."""
@@ -39,8 +40,8 @@ class StalledCommits:
     A commit counts if it had waited for ``stalled_s`` when a connection was lost, so that must be less than the
     program's time limit. Later commits do not count, because a slow standby always has some.
 
-    Without ``always_waits``, the program's commits may be exempt from waiting, by PostgreSQL's ``synchronous_commit``
-    or MariaDB's ``binlog_ignore_db``. The waiting ones then belong to other programs, and do not count.
+    ``always_waits`` means that the program overrides PostgreSQL's ``synchronous_commit``. Otherwise that setting may
+    keep its commits from waiting, and then the waiting ones belong to other programs.
     """
 
     def __init__(self, stalled_s: float, *, always_waits: bool = True) -> None:
