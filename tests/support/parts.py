@@ -27,8 +27,13 @@ _LEFT_OUT: Final = (
     "tests/consensus/test_membership_storms.py",
     "tests/node/test_hostile_clients.py",
     "tests/no_nodes/test_switching.py",
+    "tests/participants/orm/test_async_sessions.py",
+    "tests/participants/orm/test_scoped_sessions.py",
+    "tests/participants/orm/test_sqlalchemy_checkouts.py",
     "tests/participants/test_clusters.py",
+    "tests/participants/test_committing_functions.py",
     "tests/participants/test_conformance.py",
+    "tests/participants/test_connection_check.py",
 )
 """Tools, frameworks and other features that the README does not show, and long series of rare events."""
 _SAMPLES: Final = (
