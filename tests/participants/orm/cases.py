@@ -310,17 +310,15 @@ def test_idle_participant_holds_no_transaction(shop: Shop) -> None:
 @pytest.mark.skipif(KIND == "sqlite" or VARIANT == "pooler", reason="it needs a direct connection to a server")
 def test_round_trips(shop: Shop) -> None:
     def count(make_target: Callable[[str], Any], change: Function) -> int:
-        trips = []
         port = urlsplit(URL).port
         with closing(Proxy(port)) as proxy:
-            proxy.on_request = lambda chunk: trips.append(chunk) or chunk
             participant = shop.create(
                 make_target(URL.replace(f":{port}/", f":{proxy.port}/")), reserve=change, confirm=change
             )
             for _ in range(8):  # psycopg prepares a statement in an extra round trip
-                trips.clear()
+                proxy.round_trips = 0
                 assert shop.order(participant)
-            return len(trips)
+            return proxy.round_trips
 
     sql = "UPDATE items SET amount = amount + 1"
     more = count(service.make_adapter, lambda db: service.run(db, sql)) - count(str, lambda db: run(db, sql))
