@@ -24,16 +24,23 @@ _LEFT_OUT: Final = (
     *(f"tests/{package}/" for package in ("admin", "testing", "tls", "tools")),
     *(f"tests/{package}/" for package in ("django", "flask", "integrations", "outbox", "services", "steps")),
     *(f"tests/storage/test_{subject}.py" for subject in ("formats", "page_sums")),
+    "tests/cli/test_prepared.py",
     "tests/consensus/test_membership_storms.py",
+    "tests/node/test_client_mixes.py",
     "tests/node/test_hostile_clients.py",
     "tests/no_nodes/test_switching.py",
+    "tests/participants/orm/test_alembic.py",
     "tests/participants/orm/test_async_sessions.py",
+    "tests/participants/orm/test_remedies.py",
     "tests/participants/orm/test_scoped_sessions.py",
     "tests/participants/orm/test_sqlalchemy_checkouts.py",
+    "tests/participants/test_changed_classes.py",
     "tests/participants/test_clusters.py",
     "tests/participants/test_committing_functions.py",
     "tests/participants/test_conformance.py",
     "tests/participants/test_connection_check.py",
+    "tests/participants/test_everyday_tasks.py",
+    "tests/participants/test_migrations.py",
 )
 """Tools, frameworks and other features that the README does not show, and long series of rare events."""
 _SAMPLES: Final = (
