@@ -21,9 +21,6 @@ class Proxy:
         self.upstream = upstream
         self.on_request: Callable[[bytes], bytes] = lambda chunk: chunk
         """Receives each chunk that a client sends, and returns what to forward."""
-        self.round_trips = 0
-        """The number of requests that have followed a response. A request can arrive in several chunks."""
-        self._has_responded = False
         self._sockets: list[socket.socket] = []
         self._silenced: frozenset[socket.socket] = frozenset()
         self._silent = threading.Event()
@@ -62,9 +59,6 @@ class Proxy:
     def _forward(self, source: socket.socket, sink: socket.socket, is_request: bool) -> None:
         with contextlib.suppress(OSError):
             while chunk := source.recv(65536):
-                if is_request and self._has_responded:
-                    self.round_trips += 1
-                self._has_responded = not is_request
                 if not self._silent.is_set() and sink not in self._silenced:
                     sink.sendall(self.on_request(chunk) if is_request else chunk)
             if not self._silent.is_set() and sink not in self._silenced:

@@ -21,8 +21,8 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare, Request
 from raftcoord.participants.outages import is_outage
+from raftcoord.tools.bench.round_trips import CountingProxy
 from raftcoord.types import TxId, Vote
-from tests.databases.proxy import Proxy
 from tests.participants.generated.actions import run
 from tests.participants.generated.judge import LISTED_DIFFERENCE, SETUPS, judge
 from tests.participants.generated.programs import generate
@@ -310,11 +310,8 @@ def test_idle_participant_holds_no_transaction(shop: Shop) -> None:
 @pytest.mark.skipif(KIND == "sqlite" or VARIANT == "pooler", reason="it needs a direct connection to a server")
 def test_round_trips(shop: Shop) -> None:
     def count(make_target: Callable[[str], Any], change: Function) -> int:
-        port = urlsplit(URL).port
-        with closing(Proxy(port)) as proxy:
-            participant = shop.create(
-                make_target(URL.replace(f":{port}/", f":{proxy.port}/")), reserve=change, confirm=change
-            )
+        with closing(CountingProxy(URL)) as proxy:
+            participant = shop.create(make_target(proxy.url), reserve=change, confirm=change)
             for _ in range(8):  # psycopg prepares a statement in an extra round trip
                 proxy.round_trips = 0
                 assert shop.order(participant)
