@@ -72,6 +72,8 @@ def is_quick(item: pytest.Item) -> bool:
     if item.nodeid.startswith(_LEFT_OUT) and not item.nodeid.startswith(_SAMPLES):
         return False
     names = (item.nodeid, *getattr(item, "fixturenames", ()))
+    if "in_new_process" in names:
+        return False
     return not any(map(item.get_closest_marker, _COSTLY_MARKERS)) and not _OPTIONAL_SERVER.search(" ".join(names))
 
 
