@@ -46,7 +46,7 @@ def test_banner_examples_work(tmp_path: Path) -> None:
 def test_shell_with_config_has_no_sample_banks(tmp_path: Path) -> None:
     with testing.cluster() as cluster:
         path = str(cluster.config.path)
-        done = run_shell("len(rc.nodes())\n'pay' in globals()\n", tmp_path, "-c", path)
+        done = run_shell("len(rc.admin.nodes())\n'pay' in globals()\n", tmp_path, "-c", path)
     assert "Transactions that you submit here are real" in done.stdout
     assert ">>> 1\n" in done.stdout
     assert ">>> False\n" in done.stdout
@@ -84,5 +84,7 @@ def test_shell_handles_tab_ctrl_c_and_ctrl_d(tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 def test_temporary_cluster_has_a_node_even_if_the_url_is_none() -> None:
-    done = process("shell", stdin="print('nodes:', len(rc.nodes()))\n", env={**os.environ, "RAFTCOORD_URL": "none"})
+    done = process(
+        "shell", stdin="print('nodes:', len(rc.admin.nodes()))\n", env={**os.environ, "RAFTCOORD_URL": "none"}
+    )
     assert "nodes: 1" in done.stdout

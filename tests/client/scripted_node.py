@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from functools import partial
 from typing import Any
 
-from raftcoord import AsyncClient, Client, TxId, limits
+from raftcoord import Admin, AsyncClient, Client, TxId, limits
 from raftcoord.api.leader import LEADER_HINT_KEY, SUBSCRIBE_KEY
 from raftcoord.client.transport.blocking_link import BlockingLink
 from raftcoord.client.transport.link import Link
@@ -152,12 +152,14 @@ async def client_of(
 class Awaited:
     """Makes a Client awaitable by running each call in a thread."""
 
-    def __init__(self, client: Client, pool: ThreadPoolExecutor) -> None:
+    def __init__(self, client: Client | Admin, pool: ThreadPoolExecutor) -> None:
         self._client = client
         self._pool = pool
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._client, name)
+        if name == "admin":
+            return Awaited(found, self._pool)
         if name.startswith("_") or not callable(found):
             return found
         return lambda *args, **named: asyncio.get_running_loop().run_in_executor(

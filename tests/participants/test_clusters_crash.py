@@ -158,7 +158,7 @@ def test_payments_in_both_clusters_are_atomic(running: list[LocalCluster], tmp_p
                 for payer in payers:
                     payer.join()
             for name in NAMES:
-                until(lambda name=name: not clusters.named(name).transactions("open"), f"{name} is done")  # type: ignore[misc]
+                until(lambda name=name: not clusters.named(name).admin.transactions("open"), f"{name} is done")  # type: ignore[misc]
     finally:
         bank.kill()
         ledger.kill()

@@ -150,7 +150,7 @@ def test_paused_resolver_disconnects_and_resumes_when_others_stop(
         web._settings.home.open()
         until(lambda: connections() == 2)
         others = [start(resolver=True) for _ in range(2)]
-        until(lambda: any(each["ago_ms"] > 1000 for each in web.node_info()["reports"] if each["branch"] == name))
+        until(lambda: any(each["ago_ms"] > 1000 for each in web.admin.node_info()["reports"] if each["branch"] == name))
         until(lambda: connections() == 1 + 2 * len(others))
         for each in others:
             each.close()

@@ -30,7 +30,7 @@ def start(config: Config, pg: Bank, other: Bank, monkeypatch: pytest.MonkeyPatch
 
         def start(name: str, bank: Bank, *, resolver: bool = False) -> Client:
             def reports() -> int:
-                return sum(each["branch"] == name for each in made.node_info()["reports"])
+                return sum(each["branch"] == name for each in made.admin.node_info()["reports"])
 
             made = stack.enter_context(Client.from_env(resources={name: bank.url}))
             if resolver:

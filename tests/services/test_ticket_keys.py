@@ -102,7 +102,7 @@ def test_closed_connection_of_unused_node_is_noticed_at_once(stage: Stage, monke
     monkeypatch.setattr(thread_requests.ThreadRequests, "_poll_notifications", lambda _: None)
     with Client.from_config(stage.config) as caller:
         caller.cluster_id(timeout=60)
-        caller.node_info()
+        caller.admin.node_info()
         assert run_now(caller._services().requests.send(RequestExecutor.list_connections))
         stage.cluster.stop("n1")
         assert not run_now(caller._services().requests.send(RequestExecutor.list_connections))

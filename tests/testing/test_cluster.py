@@ -116,7 +116,7 @@ def client_of(addresses):
 made = testing.cluster()
 cluster = made.__enter__()
 client = client_of(cluster.addresses)
-print(len(client.__enter__().nodes()), cluster.config.path)
+print(len(client.__enter__().admin.nodes()), cluster.config.path)
 """
 
 

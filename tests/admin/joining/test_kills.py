@@ -27,7 +27,7 @@ STAGES: dict[str, Kill] = {
     "invite: request received": (f"{INVITER}._respond", 2),
     "invite: certificate signed": ("admin.joining.invitation.store", 2),
     "invite: token used": (f"{INVITER}._record", 2),
-    "invite: node not added": ("client.asynchronous.AsyncClient.add_node", 1),
+    "invite: node not added": ("client.admin.AsyncAdmin.add_node", 1),
     "invite: node votes": ("admin.joining.invitation.delete", 1),
     "join: token checked": (WRITE, 1),
     "join: key stored": ("admin.joining.joiner._exchange", 2),
