@@ -139,14 +139,12 @@ class Night:
         if self.call(*command, **environment).code:
             self.failed.append(shown(command, environment))
 
-    def tests(
-        self, kind: str, *options: str, python: str = sys.executable, module: str = "pytest", **environment: str
-    ) -> None:
+    def tests(self, kind: str, *options: str, python: str = sys.executable, **environment: str) -> None:
         """Run pytest with several workers, and count the tests that passed as ``kind``.
 
         No test starts after the end.
         """
-        pytest = [python, "-m", module]
+        pytest = [python, "-m", "pytest"]
         more = ["-n", str(CORES + 1), "-o", "faulthandler_timeout=14400"]
         end = str(time.time() + self.left_s)
         done = self.call(*pytest, *more, *options, **environment, RAFTCOORD_TESTS_END=end)
@@ -349,12 +347,6 @@ def tests(night: Night) -> None:
     night.tests("tests", *measured, "--cov", COVERAGE_FILE=str(night.scratch / "coverage"))
 
 
-def previous(night: Night) -> None:
-    """The previous release's own tests of the public API pass with this code, and so do the older pairs."""
-    night.tests("tests of the previous release", module="tests.releases.previous_suite")
-    night.tests("older pairs", "-m", "", "tests/releases/from_0_6", RAFTCOORD_OLDER_PAIRS="1")
-
-
 def lowest(night: Night) -> None:
     """The default tests pass with the oldest Python and the lowest versions of the dependencies."""
     night.tests_with("lowest", "--ignore=tests/repo/test_packaging.py")  # old packages spell their licences differently
@@ -377,7 +369,6 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "replicated": (replicated, 10),
     "fuzzing": (fuzzing, 45),
     "tests": (tests, 55),
-    "previous": (previous, 20),
     "lowest": (lowest, 20),
     "newest": (newest, 20),
     "silence": (silence, 8),

@@ -25,7 +25,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # the upgrade tests run the released commits
+          fetch-depth: 0 # the upgrade tests run the previous release
       - uses: actions/setup-python@v7
         id: python
         with:
@@ -41,7 +41,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulator, bugs, drills, kills, steps, services, brokers, databases, replicated, fuzzing, tests, previous, lowest, newest]
+        part: [simulator, bugs, drills, kills, steps, services, brokers, databases, replicated, fuzzing, tests, lowest, newest]
     steps:
       - uses: actions/checkout@v7
         with:

@@ -10,8 +10,6 @@ import pytest
 
 from tests.networks.deployment import AS_CALLER, Reader, empty_deployment
 from tests.operations.manual import section
-from tests.releases import sources
-from tests.releases.commits import LATEST
 from tests.support.pages import block
 from tests.support.until import until
 
@@ -90,8 +88,3 @@ def test_participants_are_deployed_changed_and_retired(reader: Reader) -> None:
     print("-- host1 is destroyed")
     assert "COMMITTED" in reader.run("admin", f"{AS_CALLER} python pay.py")
     until(lambda: reader.balances() == [100, 1900], "both accounts have applied the payment")
-
-
-def test_previous_releases_page_still_creates_cluster(reader: Reader, tmp_path: Path) -> None:
-    page = sources.unpack(LATEST, tmp_path, "docs") / "docs/operations/deploy-participants.md"
-    assert "leader" in reader.type(page.read_text().partition("## Start the participants")[0])

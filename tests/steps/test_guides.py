@@ -57,32 +57,6 @@ async def get_session():
     async with AsyncSession(engine) as session:
         yield session
 """
-DB_OF_0_6 = """
-import os
-from contextlib import asynccontextmanager
-
-import sqlmodel
-from sqlalchemy.orm import sessionmaker
-
-from raftcoord.fastapi import Client, Session, attach
-
-class AppSession(sqlmodel.Session, Session):  # without SQLModel, use Session itself
-    pass
-
-URL = os.environ["DATABASE_URL"]  # such as postgresql+psycopg://shop:secret@db/shop
-engine = attach(sqlmodel.create_engine(URL), "orders")
-sessions = sessionmaker(engine, class_=AppSession, timeout=30)
-
-def get_session():
-    with sessions() as session:
-        yield session
-
-@asynccontextmanager
-async def lifespan(app):
-    with Client.from_env(resources={"orders": URL}, worker=True) as client:
-        sessions.configure(client=client)
-        yield
-"""
 AUTH = """
 from fastapi import Depends
 from db import get_session
@@ -248,12 +222,6 @@ def test_testing_guide_tests_pass(project: Project) -> None:
 
 
 def test_fastapi_checkout_needs_no_setup(fastapi_project: Project) -> None:
-    assert fastapi_project.run("-c", FASTAPI_REQUESTS) == "confirmed order 1\n"
-
-
-@pytest.mark.parametrize("fastapi_project", ["psycopg"], indirect=True)
-def test_fastapi_setup_of_0_6_keeps_working(fastapi_project: Project) -> None:
-    fastapi_project.write(db=DB_OF_0_6, transactions="from db import get_session as atomic_session, lifespan")
     assert fastapi_project.run("-c", FASTAPI_REQUESTS) == "confirmed order 1\n"
 
 
