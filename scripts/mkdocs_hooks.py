@@ -22,8 +22,8 @@ _LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
 _LABELLED_FENCE = re.compile(r"^( *```\w+) .+$", re.MULTILINE)
 """A code fence with a label by which tests find it. Python-Markdown does not accept these."""
 _LANGUAGES = {".mjs": "js", ".yml": "yaml", ".service": "ini"}
-_HISTORY = ("CHANGELOG.md", "operations/upgrade-older.md")
-"""The search leaves out these pages, because it would rank them above the current instructions."""
+_CHANGELOG = "CHANGELOG.md"
+"""The search leaves out this page, because it would rank it above the current instructions."""
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -53,7 +53,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
-    if page.file.src_uri in _HISTORY:
+    if page.file.src_uri == _CHANGELOG:
         page.meta["search"] = {"exclude": True}
     return markdown if page.file.generated_by else _adapt(markdown, DOCS / page.file.src_uri)
 

@@ -27,7 +27,7 @@ IMAGE_ENVIRONMENT: Final = dict(each.split("=", 1) for each in _instruction("ENV
 
 def documented_commands(heading: str) -> list[str]:
     """Return the shell commands under ``heading`` in the deployment pages."""
-    names = ("reference/setups.md", "operations/deploy.md", "operations/containers.md", "operations/upgrade-older.md")
+    names = ("reference/setups.md", "operations/deploy.md", "operations/containers.md")
     pages = [(ROOT / "docs" / name).read_text() for name in names]
     section = "".join(page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0] for page in pages)
     return "".join(re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)).splitlines()

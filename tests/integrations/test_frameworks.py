@@ -26,7 +26,7 @@ from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.integrations.world import Banks
 from tests.support.pages import block
-from tests.support.paths import ROOT, program_environment
+from tests.support.paths import program_environment
 from tests.support.until import until
 
 # The manual describes these three without code.
@@ -154,35 +154,12 @@ def pay(self, amount, created_ms):
         if monotonic() > give_up_at:
             raise TimeoutError(f"not paid yet: {outcome.reason}")
 """
-NAMES = ("celery", "alembic", "zope", "django", "middleware")
+NAMES = ("celery", "alembic", "zope")
 EXAMPLES = {"fastapi": PLAIN_FASTAPI, "flask": PLAIN_FLASK, "celery_submit": CELERY_SUBMIT}
 EXAMPLES |= {name: block(f"python {name}") for name in NAMES}
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
 """The examples that debit alice by 10 in the billing database and insert an order."""
 
-DJANGO_MODELS = """
-import os
-from django.conf import settings
-import django
-from tests.integrations.django_site import choose_drivers
-from shop.settings import DATABASES
-settings.configure(DATABASES=DATABASES, ROOT_URLCONF="shop.urls", ALLOWED_HOSTS=["*"], SECRET_KEY="s")
-choose_drivers()
-django.setup()
-from django.db import models
-
-class Account(models.Model):
-    name = models.CharField(max_length=20, primary_key=True)
-    amount = models.BigIntegerField()
-    class Meta:
-        app_label, db_table = "shop", "accounts"
-
-class Order(models.Model):
-    customer = models.CharField(max_length=20)
-    amount = models.BigIntegerField()
-    class Meta:
-        app_label, db_table = "shop", "orders"
-"""
 SQLALCHEMY_MODELS = """
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
@@ -205,14 +182,6 @@ BILLING = "postgresql+psycopg://postgres@127.0.0.1:{pg.server.port}/{pg.database
 ORDERS = "mysql+pymysql://root@127.0.0.1:{my.server.port}/{my.database}"
 """
 SETTINGS = {
-    "django": """
-DATABASES = {{
-    "default": {{"ENGINE": "django.db.backends.postgresql", "NAME": "{pg.database}", "USER": "postgres",
-                 "HOST": "127.0.0.1", "PORT": {pg.server.port}}},
-    "orders": {{"ENGINE": "django.db.backends.mysql", "NAME": "{my.database}", "USER": "root", "HOST": "127.0.0.1",
-                "PORT": {my.server.port}}},
-}}
-""",
     "celery": SQLALCHEMY_SETTINGS,
     "celery_submit": "",
     "fastapi": SQLALCHEMY_SETTINGS,
@@ -242,30 +211,6 @@ if os.environ["FATE"] == "KILL":
     Client.submit = killed_after(Client.submit)
 """
 VISITS = {
-    "django": """
-import shop.models, example
-from django.test import Client
-from django.urls import path
-from shop import urls
-urls.urlpatterns = [path("buy", example.buy), path("refund", example.refund)]
-browser = Client(raise_request_exception=False)
-url = "/refund" if os.environ["FATE"] == "ABORT" else "/buy"
-answer = browser.get(url)
-print(answer.status_code, answer.content.decode())
-example.coordinator().close()
-""",
-    "middleware": """
-import shop.models, example
-from django.conf import settings
-from django.test import Client
-from django.urls import path
-from shop import urls
-settings.MIDDLEWARE = ["example.requests"]
-urls.urlpatterns = [path("buy", example.buy)]
-answer = Client(raise_request_exception=False).get("/buy")
-print(answer.status_code, answer.content.decode())
-example.coordinator().close()
-""",
     "fastapi": """
 import example
 from fastapi.testclient import TestClient
@@ -322,14 +267,10 @@ def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
     """Run the example against the test cluster, and return its output."""
     shop = directory / "shop"
     shop.mkdir(exist_ok=True)
-    models = DJANGO_MODELS if framework in ("django", "middleware") else SQLALCHEMY_MODELS
     files = {
         "__init__": "",
-        "settings": SETTINGS["django" if framework == "middleware" else framework].format(
-            pg=banks.ledger, my=banks.orders
-        ),
-        "models": "" if framework == "zope" else models,
-        "urls": "urlpatterns = []",
+        "settings": SETTINGS[framework].format(pg=banks.ledger, my=banks.orders),
+        "models": "" if framework == "zope" else SQLALCHEMY_MODELS,
     }
     for name, text in files.items():
         (shop / f"{name}.py").write_text(text)
@@ -355,16 +296,6 @@ def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
 
 def orders(banks: Banks) -> list[tuple[object, ...]]:
     return banks.orders.sql("SELECT customer, amount FROM orders")
-
-
-def test_framework_pages_have_no_unknown_code_blocks() -> None:
-    assert EXAMPLES.keys() == VISITS.keys()
-    pages = ["guides/frameworks", "guides/flask", "reference/spellings"]
-    pages += [f"{folder}/{name}" for folder in ("guides", "reference") for name in ("django", "fastapi")]
-    text = "".join((ROOT / "docs" / f"{page}.md").read_text() for page in pages)
-    others = [name for name in re.findall(r"^```python ?(.*)", text, re.MULTILINE) if name not in EXAMPLES]
-    # tests/steps/test_guides.py runs eight, and tests/django four. The one for tenants needs django-tenants.
-    assert len(others) == 13, others
 
 
 @pytest.mark.nightly

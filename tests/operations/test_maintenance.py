@@ -13,8 +13,8 @@ import pytest
 
 from raftcoord import COMMIT, TxId
 from raftcoord.databases import gid as gids
-from tests.operations.hosts import HOSTS, Hosts, age
-from tests.operations.manual import blocks, commands, move_under_systemd, section
+from tests.operations.hosts import HOSTS, Hosts
+from tests.operations.manual import commands, section
 from tests.support.until import until
 
 pytestmark = pytest.mark.xdist_group("grown")
@@ -43,19 +43,6 @@ def test_admin_directory_finds_moved_nodes(grown: Hosts, monkeypatch: pytest.Mon
     shutil.copy(source, admin)
     assert grown.call(admin, "status").code == 0
     assert commits <= grown.commits()
-
-
-@slow
-def test_steps_for_invited_nodes_renew_web_servers_and_move_nodes(grown: Hosts) -> None:
-    certs = grown.directory("host1") / "certs"
-    age(certs / "client.shop.pem", certs, -1)
-    grown.install_client(grown.directory("host1"))
-    block = dict(blocks("upgrade-older.md", "If you have invited nodes"))["host1"]
-    grown.start("host1", re.sub(r"scp (.*) (host\d):", r"cp \1 ~/../\2", block)).succeed()
-    for host in HOSTS[:2]:
-        with grown.client(grown.root / host / "client.shop.pem") as client:
-            assert client.cluster_id(timeout=30)
-    move_under_systemd(grown)
 
 
 @slow
@@ -93,7 +80,7 @@ def test_installing_release_keeps_previous_environment(tmp_path: Path) -> None:
         variables = {"PATH": f"{tmp_path}:{os.defpath}"}
         return subprocess.run(["bash", "-c", script], cwd=tmp_path, env=variables, check=False).returncode == 0
 
-    link.mkdir()  # as the manual of release 0.5 created it
+    link.mkdir()  # an installation that has a directory instead of the link
     assert (install("1"), list(link.iterdir())) == (False, [])
     link.rename(tmp_path / "raftcoord-old")
     assert [install(release) for release in ("2", "3", "2")] == [True, True, False]

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.operations.hosts import HOSTS, Hosts, age, with_shop
-from tests.operations.manual import move_under_systemd
 from tests.operations.operator import Operator
 from tests.releases.commits import RELEASE_0_4
 from tests.releases.sources import unpack
@@ -125,4 +124,3 @@ def test_expired_0_4_cluster_works_after_upgrade(tmp_path: Path) -> None:
         assert not list(hosts.root.rglob("*.members"))
         del hosts.variables["PYTHONPATH"]
         repair(hosts, all_expired, "host1")
-        move_under_systemd(hosts)

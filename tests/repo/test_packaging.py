@@ -106,10 +106,10 @@ def tracked(sources: Path, *paths: str) -> set[str]:
     return set(run("git", "ls-files", *paths, cwd=sources).splitlines())
 
 
-def test_changelog_describes_this_version() -> None:
-    newest = re.search(r"^## (\d[\w.]*)", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
+def test_changelog_begins_with_this_version_or_unreleased_changes() -> None:
+    newest = re.search(r"^## (.*)", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert newest is not None
-    assert newest[1] == project()["project"]["version"]
+    assert newest[1] in ("Unreleased", project()["project"]["version"])
 
 
 @pytest.mark.nightly

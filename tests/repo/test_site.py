@@ -45,12 +45,12 @@ def test_site_renders_every_page(site: Path) -> None:
 
 
 @pytest.mark.slow("it builds the site")
-def test_search_leaves_out_changelog_and_old_upgrade_notes(site: Path) -> None:
+def test_search_leaves_out_changelog(site: Path) -> None:
     index = json.loads((site / "search" / "search_index.json").read_text(encoding="utf-8"))
     searched = {entry["location"].partition("#")[0] for entry in index["docs"]}
     manual = {page.relative_to(ROOT / "docs").with_suffix(".html").as_posix() for page in PAGES if page != README}
     left_out = {name for name in manual - searched if "README" not in name}
-    assert left_out == {"CHANGELOG.html", "operations/upgrade-older.html"}
+    assert left_out == {"CHANGELOG.html"}
 
 
 @pytest.mark.nightly

@@ -146,7 +146,7 @@ def issue_certificates(plan: dict[str, Any], directory: Path) -> None:
     elif any(secrets.values()) or request("GET", f"{plan['name']}-certs"):
         refuse(
             f"the cluster has certificates, but the Secret {name} is missing. Restore it, or import the authority as "
-            "docs/operations/upgrade-older.md describes"
+            "docs/operations/containers.md describes"
         )
     else:
         authority = Authority.init(directory, plan["cluster"])
