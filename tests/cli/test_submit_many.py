@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,22 @@ def test_invalid_line_fails_before_sending(tmp_path: Path, node: ScriptedNode, l
     assert (result.exit_code, result.stdout) == (2, "")
     assert f"pay.jsonl{says}" in result.stderr
     assert not node.asked
+
+
+@pytest.mark.real_start  # standard input has no name in a forked process
+@pytest.mark.parametrize(("source", "sent"), [("pay.jsonl", 0), ("-", 500)])
+def test_invalid_byte_in_late_line_reports_what_was_sent(
+    tmp_path: Path, node: ScriptedNode, source: str, sent: int
+) -> None:
+    """A file is validated first. A pipe can be read only once, so the lines before the invalid one run."""
+    raw = "\n".join([*[PAY] * 500, PAY.replace("pay", "Müller"), PAY]).encode("cp1252")
+    (tmp_path / "pay.jsonl").write_bytes(raw)
+    (tmp_path / "cluster.yaml").write_text(CONFIG.format(address=node.address))
+    command = [*PROGRAM, "submit", "--many", source, "-c", "cluster.yaml"]
+    done = subprocess.run(command, input=raw, cwd=tmp_path, capture_output=True, timeout=120, check=False)
+    assert (done.returncode, node.methods.count("submit")) == (2, sent)
+    assert b":501: not UTF-8; save the file as UTF-8" in done.stderr
+    assert re.findall(rb"(\d+) committed", done.stderr) == ([b"500"] if sent else [])
 
 
 def test_duplicate_txid_fails_before_sending(tmp_path: Path, node: ScriptedNode) -> None:

@@ -20,7 +20,6 @@ ACCEPTED: dict[str, Save] = {
     "no last newline": lambda text: text.rstrip().encode(),
 }
 TOKENS_ONLY: dict[str, Save] = {
-    "UTF-16": lambda text: text.encode("utf-16"),
     "indented": lambda text: "".join(f"  {line}" for line in text.splitlines(keepends=True)).encode(),
 }
 CERTIFICATE, TOKEN = Principal.parse("client:a"), Principal.parse("client:b")
@@ -61,3 +60,20 @@ def test_rotation_updates_reformatted_files(form: str, tmp_path: Path) -> None:
         trusted.append([path.read_text().count("BEGIN CERTIFICATE") for path in paths])
     assert trusted == [[3, 2], [3, 2], [2, 1]]
     assert Keyring(paths[0]).held.authorities == Keyring(paths[1]).held.authorities
+
+
+def test_credentials_in_utf_16_are_refused(tmp_path: Path) -> None:
+    for path in issue_and_resave(tmp_path / "certs", lambda text: text.encode("utf-16")):
+        with pytest.raises(ConfigError, match=f"{path.name}:1: not UTF-8; save the file as UTF-8"):
+            Keyring(path)
+
+
+def test_rotation_continues_after_file_is_saved_as_utf_8(tmp_path: Path) -> None:
+    certificate, token = issue_and_resave(tmp_path / "certs", str.encode)
+    text = token.read_text()
+    token.write_text(text, encoding="utf-16")
+    with pytest.raises(ConfigError, match=f"{token.name}:1: not UTF-8"):
+        Authority.load(tmp_path / "certs", "demo").rotate()
+    token.write_text(text, encoding="utf-8")
+    assert Authority.load(tmp_path / "certs", "demo").rotate().number == 1
+    assert [path.read_text().count("BEGIN CERTIFICATE") for path in (certificate, token)] == [3, 2]

@@ -55,12 +55,18 @@ def test_every_truncated_or_mistyped_token_is_refused() -> None:
                 JoinToken.parse(wrong)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_expired_token_in_file_is_refused(encoding: str, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(f"{TOKEN.text}\r\n", encoding=encoding)
     assert "the token expired at" in run(*Site(tmp_path).join("new", "--token-file", str(file)), ok=False)
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_token_file_in_utf_16_is_refused(tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.write_text(TOKEN.text, encoding="utf-16")
+    assert "token:1: not UTF-8" in run(*Site(tmp_path).join("new", "--token-file", str(file)), ok=False)
 
 
 def test_join_does_not_overwrite_other_node_directory(tmp_path: Path) -> None:

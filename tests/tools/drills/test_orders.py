@@ -155,7 +155,6 @@ def test_file_without_orders_is_rejected() -> None:
     "raw",
     [
         pytest.param(codecs.BOM_UTF8 + HEADER.encode() + b"1\t2\tAB\t3\t4.00\tHH", id="a byte-order mark"),
-        pytest.param((HEADER + "1\t2\tAB\t3\t4.00\tHH\n").encode("utf-16"), id="Unicode text of a spreadsheet"),
         pytest.param((HEADER + "1\t2\tAB\t3\t4.00\tHH\n").replace("\n", "\r\n").encode(), id="lines of Windows"),
         pytest.param(
             HEADER.upper().encode() + b'\n"1"\t2\t"AB"\t3\t4.00 \tHH\n\t\t\t\t\t\n\n', id="quotes and empty lines"
