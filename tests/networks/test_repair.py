@@ -18,7 +18,7 @@ from tests.networks.deployment import ACCOUNTS, AS_CALLER, HOSTS, PAGE, Reader, 
 from tests.networks.payer import add_request
 from tests.operations.manual import section
 from tests.releases import sources
-from tests.releases.commits import LATEST
+from tests.releases.commits import PREVIOUS_RELEASE
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -123,7 +123,6 @@ def upgrade(reader: Reader) -> None:
     with without_failed_payments(reader):
         for host in reader.members:
             reader.hosts.check_out(host, ROOT)
-        reader.type(section("upgrade.md", "From 0.9"), on=reader.members)
         outdated = [host for host in reader.members if "previous" in reader.run(host, "readlink /opt/raftcoord")]
         reader.type(step[1], on=outdated)
         for host in reader.members:
@@ -210,7 +209,7 @@ def lose_all_disks(reader: Reader) -> None:
 def check_out_previous_release(reader: Reader) -> None:
     links = reader.hosts.directory / "links"
     links.mkdir()
-    shutil.copytree(sources.unpack(LATEST, links, "cli"), reader.hosts.directory / "previous")
+    shutil.copytree(sources.unpack(PREVIOUS_RELEASE, links, "cli"), reader.hosts.directory / "previous")
     for host in reader.members:
         reader.hosts.check_out(host, Path("/hosts/previous"))
 

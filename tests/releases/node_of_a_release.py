@@ -13,6 +13,22 @@ FIRST = "RAFTCOORD_FIRST_RELEASE"
 """The variable with the source of the release that runs where none was chosen."""
 
 
+_FOUND_AT_VERSION_6 = """
+from raftcoord.node import retention
+
+retention.highest_common_version = lambda others: 6
+"""
+
+
+def found_at_version_6(source: Path) -> Path:
+    """Make the release in ``source`` found its clusters at version 6, and return ``source``.
+
+    A cluster stays at that version until someone runs ``raftcoord upgrade``. The nodes still support version 7.
+    """
+    (source / "sitecustomize.py").write_text(_FOUND_AT_VERSION_6, encoding="utf-8")
+    return source
+
+
 def choose(config: Path, name: str, source: Path) -> None:
     """From its next start on node ``name`` runs the release in the folder ``source``."""
     _chosen(config, name).write_text(str(source), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""``python -P service_of_a_release.py ROLE URL [PORT]``: a joined service or its caller, on 0.5.0 and later releases.
+"""``python -P service_of_a_release.py ROLE URL [PORT]``: a joined service or its caller, on either release.
 
 serve    prints its port, and serves until its input is closed. Each request takes 1 from alice's account
 call     makes one call for each way in which a call can end, and prints the results
@@ -46,7 +46,7 @@ def serve(url: str) -> None:
         ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server,
     ):
         client.cluster_id(timeout=60)
-        while not client.node_info()["reports"]:
+        while not client.admin.node_info()["reports"]:
             threading.Event().wait(0.05)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         print(server.server_port, flush=True)

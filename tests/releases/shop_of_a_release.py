@@ -1,4 +1,4 @@
-"""``python -P shop_of_a_release.py CLUSTER_YAML URL ROLE``: a shop that runs on 0.3.0 and on later releases.
+"""``python -P shop_of_a_release.py CLUSTER_YAML URL ROLE``: a shop that runs on this release and the previous one.
 
     seed    leaves a key, a pending task, a failed refund and the charge of a killed request
     old     takes orders until its input is closed; the seed's jobs keep failing

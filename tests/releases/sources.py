@@ -1,4 +1,4 @@
-"""The source code of earlier releases."""
+"""The source code of a released commit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 MISSING_COMMITS = (
-    "NOT TESTED: the upgrade tests did not run, because the commits of earlier releases are missing. "
+    "NOT TESTED: the upgrade tests did not run, because the released commits are missing. "
     "Use a git clone instead of an archive. In a shallow clone, run: git fetch --unshallow"
 )
 SHARED: list[Path] = []

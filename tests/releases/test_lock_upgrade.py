@@ -1,4 +1,4 @@
-"""Joined services keep their locks while a cluster of 0.6.0 is upgraded to version 7."""
+"""Joined services keep their locks while a cluster of the previous release is upgraded from version 6 to 7."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from raftcoord import Client
 from raftcoord.api.operations import LOCKS
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.databases.banks import PostgreSqlBank
-from tests.releases.commits import RELEASE_0_6
-from tests.releases.node_of_a_release import FIRST, MODULE, choose
+from tests.releases.commits import PREVIOUS_RELEASE
+from tests.releases.node_of_a_release import FIRST, MODULE, choose, found_at_version_6
 from tests.releases.sources import ROOT, python_of, unpack
 from tests.services.locking_shop import REPAIRED, Shop, wait_for_resolver
 from tests.support.until import until
@@ -31,7 +31,7 @@ from tests.services.locking_shop import UNCHANGED, Shop
 urls = {"stock": stock, "points": points}
 with raftcoord.Client.from_env(resources=urls) as client:
     assert {Shop(client, urls, shape).place_order() for shape in UNCHANGED} == {"committed"}
-    assert Shop(client, urls, "in_turn").place_order().startswith("NotLocked")
+    assert Shop(client, urls, "in_turn").place_order() == "committed"
 """
 
 
@@ -63,7 +63,7 @@ def test_held_kept_and_awaited_locks_survive_the_upgrade(
         with client.lock("held", ttl=120):
             waiters.extend(threads.submit(get_token, name) for name in ("kept", "held"))
             until(lambda: sum(not row.token for row in client.ask(LOCKS).rows) == 2)
-            assert client.raise_version()["was"] == 6
+            assert client.admin.raise_version()["was"] == 6
         assert get_token("kept") == token
 
     def order(tx: Any) -> None:
@@ -71,7 +71,8 @@ def test_held_kept_and_awaited_locks_survive_the_upgrade(
         shop.call(tx, "points", lambda _: tokens.extend(map(get_token, ("kept", "held"))))
         assert not any(each.done() for each in waiters)
 
-    old, waiters, tokens = unpack(RELEASE_0_6, tmp_path_factory.mktemp("release")), list[Any](), list[int]()
+    old = found_at_version_6(unpack(PREVIOUS_RELEASE, tmp_path_factory.mktemp("release")))
+    waiters, tokens = list[Any](), list[int]()
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv(FIRST, str(old))
     monkeypatch.setenv("RAFTCOORD_CONFIG", str(tmp_path / "cluster.yaml"))
@@ -79,19 +80,19 @@ def test_held_kept_and_awaited_locks_survive_the_upgrade(
     try:
         cluster.start_all()
         with ThreadPoolExecutor() as threads, Client.from_env(resources=urls, resolver=True) as client:
-            with client.lock("stored by 0.6.0", ttl=120) as stored:
+            with client.lock("before the upgrade", ttl=120) as stored:
                 check_version_6()
                 restart(ROOT)
                 check_version_6()
-                with client.lock("stored for 0.6.0", ttl=120):
+                with client.lock("before the rollback", ttl=120):
                     restart(old)
-                    assert client.ask(LOCKS, 1, "stored for 0.6.0").rows
+                    assert client.ask(LOCKS, 1, "before the rollback").rows
                 restart(ROOT)
                 wait_for_resolver(client, urls)
                 (shop := Shop(client, urls, "")).order(order)
                 assert shop.errors == []
                 assert min(each.result() for each in waiters) > max(tokens)
-                assert [row.token for row in client.ask(LOCKS, 9, "stored by 0.6.0").rows] == [stored.token]
+                assert [row.token for row in client.ask(LOCKS, 9, "before the upgrade").rows] == [stored.token]
             assert Shop(client, urls, "in_turn").place_order() == "committed"
             subprocess.run(**python_of(old, "-c", OLD_SERVICE, *urls.values(), cwd=tmp_path), check=True)
     finally:

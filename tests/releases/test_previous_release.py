@@ -1,4 +1,4 @@
-"""This release finishes the work of the previous three, and the reverse. Their callers and services work together."""
+"""This release finishes the work of the previous one, and the reverse. Their callers and services work together."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.databases.banks import Bank, SqliteBank
 from tests.databases.conftest import pg
 from tests.participants.mongodb import support as mongodb
 from tests.participants.redis.support import running
-from tests.releases.commits import LATEST, RELEASE_0_5, RELEASE_0_6, list_older_releases
+from tests.releases.commits import PREVIOUS_RELEASE
 from tests.releases.node_of_a_release import FIRST, MODULE
 from tests.releases.sources import ROOT, python_of, unpack
 from tests.support.shell import Shell
@@ -42,14 +42,9 @@ CALLS = [
 ]
 
 
-@pytest.fixture(scope="module", params=[LATEST, *list_older_releases(RELEASE_0_5)])
-def release(request: pytest.FixtureRequest) -> str:
-    return request.param
-
-
 @pytest.fixture(scope="module")
-def previous(release: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack(release, tmp_path_factory.mktemp("previous-release"), "cli")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack(PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous-release"), "cli")
 
 
 @pytest.fixture(params=["upgrade", "rollback"])
@@ -80,11 +75,7 @@ def test_redis_branches_are_finished_once(releases: tuple[Path, Path], tmp_path:
 
 
 @pytest.mark.slow("it starts mongod")
-@pytest.mark.parametrize("revision", [LATEST, *list_older_releases(RELEASE_0_6)])
-def test_mongodb_branches_are_finished_once(
-    revision: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    previous = unpack(revision, tmp_path_factory.mktemp("previous-release"))
+def test_mongodb_branches_are_finished_once(previous: Path, tmp_path: Path) -> None:
     with mongodb.running(tmp_path / "server") as server:
         for writer, reader in ((previous, ROOT), (ROOT, previous)):
             run(writer, WORK, "reserve", server.url, cwd=tmp_path)
@@ -138,14 +129,6 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
 
 @pytest.mark.slow("it starts a node, a service and a caller")
 @pytest.mark.parametrize(
-    "release",
-    [
-        LATEST,
-        *(pytest.param(each, marks=pytest.mark.nightly) for each in list_older_releases(RELEASE_0_5)),
-    ],
-    indirect=True,
-)
-@pytest.mark.parametrize(
     "old",
     [
         "service",
@@ -155,7 +138,7 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
     ],
 )
 def test_caller_and_service_commit_together(
-    release: str, previous: Path, old: str, pg: Bank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    previous: Path, old: str, pg: Bank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = write_local_config(tmp_path, nodes=1)
     monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
@@ -174,6 +157,10 @@ def test_caller_and_service_commit_together(
         finally:
             process.kill()
         assert (orders.balance(), pg.balance()) == (101, 99)
-    is_0_5 = (service, release) == (previous, RELEASE_0_5)  # it reports the nested call as invalid
-    nested = "Aborted refused" if is_0_5 else "Aborted no-answer"
-    assert results == ["rolled back", "Declined voted-no", "Aborted participant-failed", nested, "committed"]
+    assert results == [
+        "rolled back",
+        "Declined voted-no",
+        "Aborted participant-failed",
+        "Aborted no-answer",
+        "committed",
+    ]
