@@ -1,8 +1,8 @@
 """Creates and migrates raftcoord's tables in application databases.
 
-A migration only adds nullable columns. So processes of earlier releases keep working after it, and this release works
-without it. The version is derived from the columns that exist: a table for it would need new grants, and could disagree
-with the columns after a crash.
+A migration only adds nullable columns, so stored rows stay valid and running processes keep working. The version is
+derived from the columns that exist: a table for it would need new grants, and could disagree with the columns after a
+crash.
 """
 
 from __future__ import annotations
@@ -74,10 +74,10 @@ def read_columns(session: DriverSession, prefix: str, table: str) -> list[str]:
 
 
 def find_missing_columns(session: DriverSession, prefix: str, tables: Collection[str]) -> list[Column]:
-    """Return the columns in ``MIGRATIONS`` that ``tables`` do not have yet."""
+    """Return the columns in ``MIGRATIONS`` that ``tables`` do not have yet. A missing table is skipped."""
     wanted = [each for each in MIGRATIONS if each.table in tables]
     present = {table: read_columns(session, prefix, table) for table in {each.table for each in wanted}}
-    return [each for each in wanted if each.name not in present[each.table]]
+    return [each for each in wanted if present[each.table] and each.name not in present[each.table]]
 
 
 def create(session: DriverSession, prefix: str, statements: Iterable[str]) -> None:
@@ -142,7 +142,7 @@ def migrate(session: DriverSession, prefix: str, table: str) -> None:
     begin = [sql.format(ms=wait_ms, s=math.ceil(wait_ms / 1000)) for sql in database.statements.schema.begin]
     missing = find_missing_columns(session, prefix, [table])
     if missing and (names := session.run(session.dialect.list_publications(prefix, table))):
-        raise Published(f"publication {', '.join(names)} includes them, so each subscriber needs the columns first")
+        raise Published(f"publication {', '.join(names)} includes them")
     while missing:
         changes = [*migration_sql(database, prefix, missing), "COMMIT"]
         try:

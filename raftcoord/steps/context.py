@@ -52,10 +52,6 @@ def job_context(
     HOOKS[name] = _ContextHook(save, restore, required)
 
 
-def has_required_hook() -> bool:
-    return any(hook.is_required for hook in HOOKS.values())
-
-
 def may_set_search_path() -> bool:
     """Return whether a required hook may choose a job's schema. raftcoord's own hooks, such as Flask's, do not."""
     modules = (str(getattr(hook.restore, "__module__", "")) for hook in HOOKS.values() if hook.is_required)

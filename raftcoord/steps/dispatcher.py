@@ -23,7 +23,6 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.databases.programs import SqlError
 from raftcoord.errors import RaftcoordError
-from raftcoord.steps import context
 from raftcoord.steps.backlog import Backlog
 from raftcoord.steps.floor import PollFloor
 from raftcoord.steps.functions import STEPS, TASKS
@@ -135,8 +134,6 @@ class Dispatcher(JobRunner):
         If ``surveys`` is true, first scan for newly due rows.
         """
         backlog, has_more, store = self.backlogs[kind], False, self._store
-        if (surveys or backlog.spans) and store.missing_columns and context.has_required_hook():
-            store.refresh()  # another process may have migrated the tables
         if surveys and self._until_ms:
             backlog.scan_all(self._until_ms)
         elif surveys:

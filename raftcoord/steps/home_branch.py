@@ -30,7 +30,6 @@ from raftcoord.outbox.messages import PendingMessage, find_outbox_schemas
 from raftcoord.steps import context, own_session, tables, values
 from raftcoord.steps.functions import Step, Task, dump_task_arguments
 from raftcoord.steps.interfaces import Branch, Coordinator, Operation
-from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.request import Request
 from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first_owner
 from raftcoord.steps.store import Store
@@ -151,17 +150,11 @@ class HomeBranch:
         job = Job(str(TxId.new()), *self.request.id, function.name, arguments, state, "", self._txid, 0, 0, 0, None)
         return job._replace(owner=first_owner(state, self._txid), source=function._source, context=saved)
 
-    async def check_context(self, branch: Branch, jobs: Jobs, saved: str | None) -> None:
-        """Check that a worker will be able to restore the context in which a job was scheduled.
+    async def warn_of_search_path(self, branch: Branch) -> None:
+        """Warn if the connection's ``search_path`` was changed, because workers do not inherit that setting.
 
-        Raises ConfigError if the job's context cannot be stored. Warns if the connection's ``search_path`` was changed,
-        because workers do not inherit that setting. The ``search_path`` is checked only for a sample of jobs.
+        The setting is checked only for a sample of jobs.
         """
-        if not jobs.table.has_column("context") and context.required_values(saved):
-            raise ConfigError(
-                "a job context cannot be stored until raftcoord's tables are migrated; `raftcoord doctor` shows the "
-                "SQL for the migration. Nothing was called"
-            )
         sql = self._store.database.statements.steps.changed_path
         if not sql or branch.is_internal or context.may_set_search_path():
             return
@@ -479,7 +472,7 @@ class HomeBranch:
         for row in rows:
             if not row.is_rolled_back and not row.is_written:
                 if isinstance(row, _TaskRow):
-                    await self.check_context(branch, self._store.tasks, row.job.context)
+                    await self.warn_of_search_path(branch)
                 is_new = await self._write(branch, self._insert_row(branch, row), row)
                 row.is_written = True
                 if isinstance(row, Claim):
@@ -539,7 +532,7 @@ class HomeBranch:
             yield from row.message.delete(self._store.database, self._outbox or [])
         elif isinstance(row, _TaskRow):
             tasks, branches = self._store.table_in_branch(tables.TASKS), self._format_other_branches()
-            if row.is_rolled_back or (row.job.branches != branches and tasks.has_column("branches")):
+            if row.is_rolled_back or row.job.branches != branches:
                 changes = CANCELLED if row.is_rolled_back else {"branches": branches}
                 yield from tasks.upsert({**row.job.to_row(is_step=False), **CANCELLED}, ("id",), changes)
 

@@ -72,15 +72,6 @@ def test_job_context_hook_cannot_suppress_task_exception(shop: Shop, provider: P
     assert [job.last_error for job in shop.run_worker()] == ["OSError: down"]
 
 
-@SQLITE
-def test_step_with_required_context_is_refused_if_column_is_missing(shop: Shop, provider: Provider) -> None:
-    with mock.patch.object(shop.store.steps.table, "has_column", lambda name: name != "context"):
-        shop.client.run(lambda tx: tx.step(charge, "visa", 1))
-        with as_tenant("a"), pytest.raises(raftcoord.ConfigError, match="raftcoord doctor"):
-            shop.client.run(lambda tx: tx.step(charge, "visa", 2))
-    assert len(provider.calls) == 1
-
-
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 def test_changed_search_path_warns_without_hook(shop: Shop, provider: Provider) -> None:
     with shop.client.transaction(timeout=60) as tx:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import Attempt, Client, State, Unavailable, limits
+from raftcoord import Attempt, Client, State, Unavailable
 from raftcoord.admin import job_changes
 from raftcoord.admin.jobs import HomeDatabases, Selection, apply_change
 from raftcoord.config import Config
@@ -124,18 +124,11 @@ def test_worker_holds_restored_jobs_before_they_are_due(shop: Shop, provider: Pr
 
 
 @EACH
-def test_migrated_jobs_are_held_after_restore_but_not_table_rewrite(
-    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_migrated_jobs_are_held_after_restore_but_not_table_rewrite(shop: Shop, provider: Provider) -> None:
     leave_jobs(shop)
     make_old_tables(shop)
-    shop.store.refresh()
-    restores.hold_copied(shop.store)
-    monkeypatch.setattr(limits, "HOME_REFRESH_MS", 600_000)
-    migrated = shop.new_client()
-    until(lambda: migrated._settings.home.upgrade() or not migrated._settings.home.open().missing_columns)
-    buy(shop, key="without the new columns")
-    shop.client = migrated
+    shop.client = shop.new_client()
+    buy(shop, key="after the migration")
     rewrites = {"postgresql": "VACUUM FULL raftcoord.rc_tasks", "mariadb": "OPTIMIZE TABLE rc_tasks"}
     shop.orders.sql(rewrites.get(shop.orders.kind, "VACUUM"))
     restores.hold_copied(shop.store)
@@ -146,7 +139,7 @@ def test_migrated_jobs_are_held_after_restore_but_not_table_rewrite(
 
 @SQLITE
 @pytest.mark.parametrize("is_moved", [False, True])
-@pytest.mark.parametrize("stored", ["by this release", "before the migration", "by an old program after the migration"])
+@pytest.mark.parametrize("stored", ["with an origin", "before the migration", "without an origin"])
 def test_jobs_are_held_after_file_copy_but_not_move(
     shop: Shop, provider: Provider, tmp_path: Path, is_moved: bool, stored: str
 ) -> None:
@@ -155,7 +148,7 @@ def test_jobs_are_held_after_file_copy_but_not_move(
         make_old_tables(shop)
         with shop.new_client() as migrating:
             migrating._settings.home.open()
-    elif stored != "by this release":
+    elif stored != "with an origin":
         for jobs in (shop.store.steps, shop.store.tasks):
             jobs.update("1 = 1", origin=None)
         restores.hold_copied(shop.store)  # as at the start of a worker
@@ -299,7 +292,7 @@ def test_worker_undoes_rolled_back_step_after_commit(
 
 @EACH
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_legacy_step_undo_requires_local_commit_record(
+def test_undo_of_step_without_source_requires_local_commit_record(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, is_lost: bool
 ) -> None:
     def work(tx: Attempt) -> None:
@@ -310,7 +303,7 @@ def test_legacy_step_undo_requires_local_commit_record(
 
     monkeypatch.setattr("raftcoord.steps.request.Request.undo", lambda *_: None)
     shop.client.run(work, key="k")
-    shop.store.steps.update("1 = 1", source=None)  # release 0.3.0 stores neither a source nor this claim
+    shop.store.steps.update("1 = 1", source=None)  # a step without a source has no such claim
     for name in (tables.CLAIMS, tables.KEYS) if is_lost else (tables.CLAIMS,):
         shop.orders.sql(f"DELETE FROM {shop.store.prefix}{name}")
     shop.pass_time(3600)
@@ -385,5 +378,4 @@ def test_raftcoord_copy_variable_holds_jobs_from_old_schema(
     make_old_tables(shop)
     monkeypatch.setenv("RAFTCOORD_COPY", "staging")
     shop.client = shop.new_client()
-    assert not shop.store.missing_columns
     assert (effects(shop, provider), shop.problems()) == ((0, 0), HELD)

@@ -12,7 +12,7 @@ from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.databases import drivers, fences, schema
 from raftcoord.databases.session import DriverSession
 from raftcoord.outbox import inbox, messages
-from raftcoord.steps import journal, tables
+from raftcoord.steps import journal, migration, tables
 
 
 def check_tables(subject: str, session: DriverSession, file: Path | None) -> Iterator[Row]:
@@ -44,18 +44,15 @@ def _check_version(
 ) -> Row:
     database, prefix = session.database, prefixes[tables.KEYS]
     missing = schema.find_missing_columns(session, prefix, prefixes)
-    sql = schema.migration_sql(database, prefix, missing)
     if file is not None and (path := journal.get_path(file)).exists():
         with closing(drivers.connect(f"{database.name}:///{quote(str(path))}")) as second:
-            if more := schema.find_missing_columns(second, "", [tables.STEPS]):
-                missing += more
-                sql.append(f"in {path}: {'; '.join(schema.migration_sql(database, '', more))}")
+            missing += schema.find_missing_columns(second, "", [tables.STEPS])
     what = f"the tables for keys, steps and tasks have version {schema.infer_version(missing)}"
     if not missing:
         return Row(subject, "tables", Severity.OK, what)
-    how = (
-        "on each subscriber and then here"
-        if is_published
-        else ("start a program that uses this release or, as the tables' owner")
-    )
-    return Row(subject, "tables", Severity.WARNING, f"{what} of {schema.VERSION}", f"{how}, run: {'; '.join(sql)}")
+    what += f" of {schema.VERSION}, and cannot be used until they are migrated"
+    sql = "; ".join(migration.list_statements(database, prefix, file, missing))
+    if is_published:
+        return Row(subject, "tables", Severity.ERROR, what, f"on each subscriber and then here, run: {sql}")
+    fix = f"start your program as a user who may alter the tables. Or, as their owner, run: {sql}"
+    return Row(subject, "tables", Severity.WARNING, what, fix)
