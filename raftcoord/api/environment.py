@@ -21,10 +21,7 @@ CONFIG: Final = "RAFTCOORD_CONFIG"
 RESOURCES: Final = "RAFTCOORD_RESOURCES"
 
 URL_OVERRIDE: Final = ContextVar("raftcoord_url", default="")
-"""Passes a framework's setting to ``Client.from_env``.
-
-A new parameter would change the stored identity of each step and task that has captured that method.
-"""
+"""Passes a framework's setting to ``Client.from_env``, which has no parameter for the URL."""
 
 
 class ClusterSource(NamedTuple):

@@ -62,6 +62,10 @@ class _ClustersBase(Generic[_C]):
         """The cluster names, in the order in which their configuration files were given."""
         return tuple(self._configs)
 
+    def _identify(self) -> dict[str, object]:
+        """Return what identifies this object in a job's hash; see steps/own_objects.py."""
+        return {"names": self.names}
+
     def name_for(self, key: str) -> str:
         """Return the name of the cluster that ``key`` maps to.
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from pathlib import Path
-from types import FunctionType, MappingProxyType
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Protocol, Self, cast
 
 from raftcoord import limits
@@ -94,20 +94,6 @@ class Constructors:
     """The class methods that create both clients. Each builds an AsyncClient, which Client then wraps."""
 
     _default_async_class: Callable[[], type[_AsyncClient]]
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        """Give each client a copy of the constructors under its own name, such as "Client.from_env".
-
-        Stored jobs have a hash of that name if their function has captured a constructor or a Clusters object.
-        """
-        super().__init_subclass__(**options)
-        for name in ("from_config", "from_env", "from_addresses", "local") if Constructors in cls.__bases__ else ():
-            shared = vars(Constructors)[name].__func__
-            own = FunctionType(shared.__code__, shared.__globals__, name, shared.__defaults__)
-            own.__kwdefaults__ = shared.__kwdefaults__
-            own.__annotations__ = shared.__annotations__
-            own.__qualname__ = f"{cls.__name__}.{name}"
-            setattr(cls, name, classmethod(own))
 
     @classmethod
     def _async_class(cls) -> type[_AsyncClient]:

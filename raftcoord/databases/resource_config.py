@@ -105,6 +105,13 @@ class ResourceConfig:
         """Return a string that identifies the database, regardless of the URL scheme. Raises ConfigError."""
         return f"{self.database().name} {self.shown().partition(' ')[2]}"
 
+    def _identify(self) -> dict[str, object]:
+        """Return what identifies this resource in a job's hash; see steps/own_objects.py."""
+        try:
+            return {"name": self.name, "<location>": self.location()}
+        except ConfigError:  # the URL uses a variable that is not set
+            return {"name": self.name}
+
     def database(self) -> Database:
         """Return the kind of database. Raises ConfigError."""
         return _require_database(self.url())

@@ -5,8 +5,6 @@ record. Another process can then delete the -wal file, and with it the commits t
 
 An idle participant therefore closes its connections before a fork, and reconnects on demand. A fork does not wait for
 a busy one, because the user's function may be waiting for the child. If that child uses the file, it logs a warning.
-
-The state is kept here, because a job's hash includes the attributes of a captured participant (steps/captures.py).
 """
 
 from __future__ import annotations

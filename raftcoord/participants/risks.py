@@ -35,8 +35,7 @@ def find_publications(session: DriverSession) -> list[Finding]:
     A publication that lists the participant's tables by name is deliberate, and is omitted. Raises ConnectionLost.
     """
     try:
-        # session.dialect would cache an attribute, and a job's hash includes those of a captured participant's session.
-        names = session.run(session.database.dialect.list_publications(""))
+        names = session.run(session.dialect.list_publications(""))
         if not names:
             return []
         schema = to_text(execute(session, "SELECT quote_ident(current_schema())", reads=True).rows[0][0])

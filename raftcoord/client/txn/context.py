@@ -76,6 +76,10 @@ class TransactionBlock:
         """
         return self._coordinator.txid
 
+    def _identify(self) -> dict[str, object]:
+        """Return what identifies this transaction in a job's hash; see steps/own_objects.py."""
+        return {"txid": self._lock_txid}
+
     @property
     def _lock_txid(self) -> str:
         """The txid for lock requests. The program does not see it, so a one-phase commit remains possible."""

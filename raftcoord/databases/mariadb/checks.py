@@ -118,8 +118,7 @@ class MariaDbChecks(ServerChecks):
         return found
 
     def check_durability(self) -> SqlProgram[list[Finding]]:
-        # ``outside`` would change an attribute of a participant's session, and thus the hash of a job that captures it.
-        settings = yield from _read_settings(outside=False)
+        settings = yield from _read_settings()
         return list(_check_durability(settings))
 
     def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
@@ -181,8 +180,8 @@ class MariaDbChecks(ServerChecks):
         return [_to_str(row[3]) for row in result.rows if gids.parse_xa(*row[:4]) is None]
 
 
-def _read_settings(*, outside: bool = True) -> SqlProgram[dict[str, str]]:
-    result = yield Statement(_SETTINGS_QUERY, reads=True, outside=outside)
+def _read_settings() -> SqlProgram[dict[str, str]]:
+    result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
     return {_to_str(name).lower(): _to_str(value) for name, value in result.rows}
 
 
