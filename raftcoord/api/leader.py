@@ -6,7 +6,7 @@ the client of changes:
     hello          {"leading": [leader, term, is_full], ...}
     notification   "leading" [leader, term, is_full]
 
-The name is "" while the node has no leader. Up to release 0.7, only the hello reports that.
+The name is "" while the node has no leader.
 """
 
 from __future__ import annotations

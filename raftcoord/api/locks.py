@@ -96,13 +96,6 @@ LOCK_NAMES: Final = fields.make_field(
     {"type": "array", "items": _NAME_SCHEMA, "maxItems": limits.LOCKS_TOGETHER_MAX, "uniqueItems": True},
 )
 """A possibly empty list of lock names."""
-WAITS_ON_REPEAT_KEY: Final = "waits_on_repeat"
-"""Set in the hello of a client that waits for the participants itself if its submit repeats an unfinished one."""
-HANDLES_ISOLATION_KEY: Final = "handles_isolation"
-"""A key in the hello response of a node that reports no grant without a majority, and supports ``hand_over``.
-
-Releases up to 0.7 lack it.
-"""
 FLOW: Final = fields.make_integer_field(0, limits.LOCK_NUMBER_MAX, _explain_ticket_number)
 """The id of the waiting thread or task, or 0 if the caller supplied none."""
 _Lease = Annotated[str, fields.IDENTITY]

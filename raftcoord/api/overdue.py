@@ -15,10 +15,7 @@ from raftcoord.api.times import format_duration
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 
 COUNT_MAX: Final = 1_000
-"""The maximum branch count that a node reports for an unresponsive participant.
-
-Resolvers of release 0.3.0 apply this limit to all their counts.
-"""
+"""The maximum branch count that a node reports for an unresponsive participant."""
 
 NAMES_MAX: Final = 5
 """The maximum number of functions or topics per kind in a report. The rest are summed under OTHERS."""

@@ -1,6 +1,6 @@
 """The roster: the list of members and their addresses that nodes send to clients and participants.
 
-A caller subscribes with ``{"roster": true}`` in its hello. Nodes of earlier releases ignore that.
+A caller subscribes with ``{"roster": true}`` in its hello.
 
     hello          {"roster": [recovery, epoch, [[name, "host:port", is_confirmed], ...]], ...}
     notification   "roster" [recovery, epoch, [...]]

@@ -89,10 +89,7 @@ class ReceiptState(enum.StrEnum):
     INVALID = "invalid"
     """The caller must abort, and must not retry."""
     UNCONFIRMED = "unconfirmed"
-    """A nested call failed temporarily without a receipt. The caller must not retry, but its own client can.
-
-    Release 0.5 treats this state as a missing receipt, which has the same effect for status 503.
-    """
+    """A nested call failed temporarily without a receipt. The caller must not retry, but its own client can."""
     UNKNOWN_KEY = "unknown-key"
     """Like FAILED, but the caller must first fetch a new signing key."""
 

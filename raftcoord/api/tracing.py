@@ -119,7 +119,6 @@ def _read_clocks(value: dict[Any, Any]) -> dict[str, int]:
 
 
 def _read_trace(result: Any) -> Trace:
-    unseen = result.get("unseen", []) if isinstance(result, dict) else []  # older nodes do not send it
     match result:
         case {
             "node": str(node),
@@ -132,7 +131,8 @@ def _read_trace(result: Any) -> Trace:
             "damages": list(damages),
             "connected": list(connected),
             "resources": list(resources),
-        } if is_time_ms(now_ms) and is_time_ms(since_ms) and isinstance(unseen, list):
+            "unseen": list(unseen),
+        } if is_time_ms(now_ms) and is_time_ms(since_ms):
             return Trace(
                 node,
                 now_ms,

@@ -131,9 +131,9 @@ def _is_string_list(value: object, most: int, length: int) -> bool:
 
 
 def find_legacy_data_conflict(stored: StoredState, own: NodeName, file: Iterable[NodeName]) -> str:
-    """Return an error message if cluster.yaml conflicts with data from an earlier release, otherwise "".
+    """Return an error message if cluster.yaml conflicts with data that has no stored membership, otherwise "".
 
-    Such data has no stored membership, so the members are inferred from the stored peers. ``file`` lists the nodes in
+    The members of such data are inferred from the stored peers. ``file`` lists the nodes in
     cluster.yaml, which must be exactly these members. With another set of nodes, a majority could form that lacks
     acknowledged entries.
     """
@@ -142,9 +142,10 @@ def find_legacy_data_conflict(stored: StoredState, own: NodeName, file: Iterable
     if stored.members is not None or stored.joined is not None or not took_part or then == set(file):
         return ""
     return (
-        f"cluster.yaml names the nodes {', '.join(sorted(file))}, and the data of node {own} is of an earlier release, "
-        f"in which the nodes were {', '.join(sorted(then))}; nothing was changed: start every node with exactly these "
-        "in its file, and change them afterwards, with `raftcoord node add`, `node remove` and `node replace`"
+        f"cluster.yaml names the nodes {', '.join(sorted(file))}, and the data of node {own} has no member list, "
+        f"but was written when the nodes were {', '.join(sorted(then))}; nothing was changed: start every node with "
+        "exactly these in its file, and change them afterwards, with `raftcoord node add`, `node remove` and "
+        "`node replace`"
     )
 
 

@@ -43,7 +43,7 @@ MIN_VERSION_BY_COMMAND: Final[dict[type[Command], int]] = {
     for kind in table.commands.values()
     if (since := max(kind.since, table.rows.since if table.rows else 0)) > OLDEST
 }
-"""The minimum cluster version of each command that older releases cannot read."""
+"""The minimum cluster version of each command that needs more than OLDEST."""
 check(
     max(MIN_VERSION_BY_COMMAND.values()) <= NEWEST,
     "a command or a table is of a later version than this release writes",
@@ -57,8 +57,8 @@ def check_version(command: Command, version: int) -> None:
         since = KEPT_LOCKS_VERSION
     if since > version:
         raise NotYet(
-            f"this needs version {since} of the cluster, which has {version} so that nodes can go back to an earlier "
-            "release; nothing was attempted. When every node runs this release and is to stay with it, run "
+            f"this needs version {since} of the cluster, which has {version}; nothing was attempted. "
+            "When every node runs this release and is to stay with it, run "
             "`raftcoord upgrade`"
         )
 

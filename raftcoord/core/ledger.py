@@ -142,9 +142,9 @@ class Ledger:
 
     @property
     def enrolled(self) -> Mapping[str, str]:
-        """Legacy node identities, keyed by node name.
+        """The identities that ``ReplaceIdentity`` commands have recorded, keyed by node name.
 
-        Releases without a membership table recorded an identity here when a node was replaced.
+        Only a ledger from before its membership table has any.
         """
         return self[ClusterIdTable].enrolled
 

@@ -200,7 +200,7 @@ def status_for_caller(branch: str | None, known: TxnStatus, txid: TxId, applied:
     is_left_out = known.state is State.COMMITTED and outcome.state is State.ABORTED
     if is_left_out and (owner := _find_alias(txid, branch, applied)):
         # COMMITTED would be wrong for a copy of the state, which has the same identity but its own branches.
-        # Participants of every release keep a FORGOTTEN branch prepared, and log the reason.
+        # Participants keep a FORGOTTEN branch prepared, and log the reason.
         reason = f"it committed for participant {owner}, which has the same state; serve it as {owner} to finish it"
         return TxnStatus(State.FORGOTTEN, reason, "", known.term, known.index)
     return outcome
@@ -415,7 +415,8 @@ def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) 
 def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
     """Return the TxidUsed error for a new transaction whose txid already has a decision.
 
-    ``digest`` is the new transaction's digest. Operators and earlier releases supply no digest.
+    ``digest`` is the new transaction's digest. A decision has none if an operator recorded it, or if it was stored
+    below cluster version 4.
 
     If the new transaction or the decision has no digest, the new transaction may be a retry of the recorded one.
     Running a committed transaction again under a new txid could make a payment twice, so the message warns against

@@ -47,10 +47,7 @@ from raftcoord.types import TxId
 __all__ = ["TABLE", "Action", "Ask", "BranchState", "Rule"]
 
 STOPPING: Final = "stopping"
-"""The detail key of the ``unavailable`` error with which a stopping instance returns a request.
-
-A node's hello has the same key if the node then sends its requests to other instances.
-"""
+"""The detail key of the ``unavailable`` error with which a stopping instance returns a request."""
 
 FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
 COPY_ADVICE: Final = (

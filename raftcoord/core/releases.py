@@ -13,18 +13,22 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord._internal.releases import describe_refusal, is_too_old
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import AppliedState, Propose, Query
 from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import ConfigError, NotKnown, NotYet, Unavailable
 from raftcoord.types import NodeName
 
+_OLDEST_RELEASE_NEWEST: Final = 7
+"""The newest cluster version of the oldest release that is accepted (_internal/releases.py)."""
+
 
 class NodeRelease(NamedTuple):
     """The release information that a node reports to its peers.
 
-    ``name`` is for display. The release supports the cluster versions ``oldest`` to ``newest``. ``version`` is the
-    cluster version that the node has applied, or 0 if it has no cluster yet.
+    The release ``name`` supports the cluster versions ``oldest`` to ``newest``. ``version`` is the cluster version that
+    the node has applied, or 0 if it has no cluster yet.
     """
 
     name: str
@@ -33,11 +37,7 @@ class NodeRelease(NamedTuple):
     version: int
 
     def __str__(self) -> str:
-        return f"release {self.name}" if self.name else "an earlier release"
-
-
-UNREPORTED_RELEASE: Final = NodeRelease("", 3, 3, 0)
-"""The release assumed for a node that predates release reporting."""
+        return f"release {self.name}"
 
 
 def make_own_release(name: str, ledger: Ledger) -> NodeRelease:
@@ -45,12 +45,16 @@ def make_own_release(name: str, ledger: Ledger) -> NodeRelease:
     return NodeRelease(name, OLDEST, NEWEST, ledger.version if ledger.cluster else 0)
 
 
-def parse_release(value: object) -> NodeRelease:
-    """Parse the release in a peer's hello. Raises ConfigError if it is malformed."""
+def parse_release(node: str, value: object) -> NodeRelease:
+    """Parse the release in the hello of the peer ``node``. Raises ConfigError if it is malformed or too old."""
     match value:
         case None:
-            return UNREPORTED_RELEASE
+            raise ConfigError(describe_refusal(f"node {node}"))
         case [str(name), int(oldest), int(newest), int(version)] if len(name) <= limits.NAME_LENGTH_MAX:
+            if is_too_old(name):
+                raise ConfigError(describe_refusal(f"node {node}", name))
+            if newest < _OLDEST_RELEASE_NEWEST:  # a source tree that is not installed has no usable name
+                raise ConfigError(describe_refusal(f"node {node}"))
             return NodeRelease(name, oldest, newest, version)
     raise ConfigError("it does not report which release it runs; install the same raftcoord release on every node")
 

@@ -9,7 +9,7 @@ would be split, and a COMMIT would go to a state that never prepared it.
     bound to another one      refused until an operator replaces the binding
     not bound yet             refused for a moment: the node proposes the binding, and the participant dials again. Two
                               nodes cannot admit two different states, because both ask the ledger first
-    no identity sent          admitted while the name is not bound (workers of an older release), refused afterwards
+    no identity sent          admitted while the name is not bound, refused afterwards
 
 When a binding is replaced, each node closes the sessions of the old state as soon as it applies the change.
 """
@@ -94,14 +94,13 @@ class Admission:
         if binding is not None:
             raise LocalProtocolError(
                 f"participant {name!r} is {_describe_binding(binding)}, but this instance has no identity, so it may "
-                "have a different state. Use this release of raftcoord, and add the method identity() to the "
-                "Participant"
+                "have a different state. Add the method identity() to the Participant"
             )
         if name not in self._unproven and len(self._unproven) < limits.PARTICIPANTS_MAX:
             self._unproven.add(name)
             log.warning(
                 "participant %s has no identity, so two different states could serve under this name unnoticed; "
-                "use this release of raftcoord, and add the method identity() to the Participant",
+                "add the method identity() to the Participant",
                 name,
             )
 

@@ -26,7 +26,6 @@ class RepeatWait(Enum):
 
     IN_NODE = auto()
     IN_CALLER = auto()
-    NOWHERE = auto()
 
 
 class Caller(Protocol):

@@ -89,6 +89,6 @@ class PrepareRequest:
             return False
         try:
             self.send(other, left_ms)
-        except LocalProtocolError:  # the frame for an instance of another release can be a byte longer
+        except LocalProtocolError:  # a larger request id can make the frame too long
             return False
         return True

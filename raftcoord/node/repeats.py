@@ -4,11 +4,9 @@ The ledger shows when the branches that a decision names have applied it. An abo
 proposed names no branches, although any participant of the submit may be prepared. This node therefore delivers such an
 abort itself, in reverse order, as a saga does.
 
-A caller that loses all nodes during this wait does not get the outcome. Since 0.9, the Python client therefore gets
-TxidUsed instead, as if the transaction were still running. It then fetches the outcome, and waits by itself.
-
-An earlier Python client gets the outcome at once. It would raise InDoubt if this node stopped during the wait, even
-while the other nodes are running. The node therefore waits only for HTTP callers.
+A caller that loses all nodes during this wait does not get the outcome. The Python client therefore gets TxidUsed
+instead, as if the transaction were still running. It then fetches the outcome, and waits by itself. The node waits only
+for HTTP callers.
 """
 
 from __future__ import annotations

@@ -34,8 +34,7 @@ def _may_be_prepared(name: str, txid: TxId, ledger: Ledger, *, is_absent: bool) 
     """Return whether participant ``name`` may still hold a prepared branch of ``txid``.
 
     If the decision does not list the participant, the result is true only while the participant is disconnected.
-    Missing reports from a connected participant do not indicate a problem, because it may run release 0.2, which sends
-    no reports.
+    A connected participant reports such a branch itself.
     """
     decision = ledger.decision(txid)
     if decision is None:

@@ -1,6 +1,6 @@
 """Builds a participant's no votes, each with the appropriate abort cause.
 
-Nodes of older releases derive the cause from the reason, so the late and busy reasons must not change.
+Below cluster version 6, the ledger stores only the reason; see _internal/abort_reasons.py before you reword one.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from raftcoord._internal import file_locks, permissions, portable, strict_yaml
+from raftcoord._internal import file_locks, permissions, portable, releases, strict_yaml
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
@@ -48,8 +48,8 @@ _lock_descriptors: Final[set[int]] = set()
 def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Config:
     """Start the cluster in ``directory`` unless it is running. ``resources`` maps names to database URLs.
 
-    Raises ConfigError if the directory is unusable, or if a resource name already refers to a different database.
-    Raises RaftcoordError with the node's message if the node fails to start.
+    Raises ConfigError if the directory is unusable, if a resource name already refers to a different database, or if a
+    running node is too old. Raises RaftcoordError with the node's message if the node fails to start.
     """
     where = Path(directory).absolute()
     if where.exists() and not where.is_dir():
@@ -65,12 +65,26 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
             data_directory.update_data_dir(path)
             config = Config.load(path)
             cluster = LocalCluster(config)
+            _check_running_releases(cluster, path.parent)
             cluster.start_all()
             ensure_resolver_certificates(config)
             cluster.start_resolver()
     except OSError as error:
         raise _unusable_directory_error(where, str(error.strerror)) from None
     return config
+
+
+def _check_running_releases(cluster: LocalCluster, directory: Path) -> None:
+    """Raise ConfigError if a running node is too old. It is not replaced, because older programs may still use it."""
+    for node in cluster.config.nodes:
+        recorded = cluster.process(node.name).read_pid_file_field("release")
+        numbers = recorded[:3] if isinstance(recorded, list) else []
+        release = ".".join(map(str, numbers))
+        if any(numbers) and releases.is_too_old(release):  # a source tree that is not installed records zeros
+            raise ConfigError(
+                f"{releases.describe_refusal(f'node {node.name}', release)}. Stop this node with `raftcoord node stop "
+                f"{node.name} -c {shlex.quote(str(directory))}`; the next program starts it again"
+            )
 
 
 def _unusable_directory_error(directory: Path, why: str) -> ConfigError:

@@ -35,7 +35,7 @@ def update_data_dir(path: Path) -> None:
     if generated_config.parse_data_dir(text) is None:
         return
     with_data = started.nodes_with_data(config)
-    if not with_data and not started.list_path(path).exists():  # written by 0.3, or copied without the other files
+    if not with_data and not started.list_path(path).exists():  # a cluster.yaml without the other files
         raise started.missing_data_error(config, path)
     started.record(config, with_data)
     beside, used = (path.parent / DATA).resolve(), _find_active_data_dir(config).resolve()

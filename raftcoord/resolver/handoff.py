@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 
 POLL_TIMEOUT_S: Final = POLL_MS / 1000 + 1
 RETRY_DELAY_S: Final = 0.5
-"""The delay before polling again after an error (s). Nodes from earlier releases reject every poll."""
+"""The delay before polling again after an error (s)."""
 
 
 class ResolverClient(BroadcastClient, Protocol):

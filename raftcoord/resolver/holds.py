@@ -10,7 +10,7 @@ in this order:
 2. The session that had the lock has left the server's list of sessions.
 3. ``settle_ms`` have passed. The server removes a session from the list just before it detaches the transaction.
 
-A branch of an older release has no lock, so only an attempt shows that its session exists. That session is one of those
+If a branch was prepared without a lock, only an attempt shows that its session exists. That session is one of those
 that were listed at the time, and the next attempt waits until one of them has ended.
 """
 

@@ -4,7 +4,7 @@ Each still finishes its own branches correctly. But a branch that one cannot fin
 missing marker no longer proves damage.
 
 URLs cannot be compared, because of poolers and failovers. A database is identified by the time at which the resource's
-name was written into its marker table. That time is part of the reporter's id, which nodes of every release pass on.
+name was written into its marker table. That time is part of the reporter's id, which the nodes pass on.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
     dialer    request "hello" [version, role, details]
     acceptor  reply [version, details], or an error and the end of the connection
 
+The details of both messages name the sender's release, which the handlers check (_internal/releases.py).
+
 A handler gets no message before the hello is done, at either end. An end with another version of the protocol gets an
 explanation. A connection without a hello is closed after ``ConnectionBounds.hello_ms_max``.
 """
@@ -13,6 +15,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcoord._internal.releases import RELEASE, RELEASE_KEY
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import RaftcoordError, RemoteProtocolError, Unavailable
 from raftcoord.rpc import codes
@@ -22,6 +25,11 @@ from raftcoord.rpc.connection import Connection, Handler
 PROTOCOL_VERSION: Final = 1
 
 METHOD: Final = "hello"
+
+
+def build_request(role: str, details: dict[str, Any]) -> tuple[Any, ...]:
+    """Return the parameters of a hello."""
+    return PROTOCOL_VERSION, role, {RELEASE_KEY: RELEASE, **details}
 
 
 class HelloReceiver:
@@ -69,8 +77,11 @@ class HelloReceiver:
         self._handler.on_closed(conn, reason)
 
     def _accept_hello(self, conn: Connection, request_id: int, role: str, details: dict[str, Any]) -> None:
+        def build_response() -> list[Any]:
+            return [PROTOCOL_VERSION, {RELEASE_KEY: RELEASE, **self._handler.on_hello(conn, role, details)}]
+
         try:
-            conn.reply_to_hello(request_id, lambda: [PROTOCOL_VERSION, self._handler.on_hello(conn, role, details)])
+            conn.reply_to_hello(request_id, build_response)
         except RaftcoordError as error:
             self._reject_hello(conn, request_id, error)
             return
@@ -112,7 +123,7 @@ class HelloSender:
         on_refused: Callable[[RaftcoordError], None],
     ) -> None:
         self._handler = handler
-        self._hello = (PROTOCOL_VERSION, role, details)
+        self._hello = build_request(role, details)
         self._on_up = on_up
         self._on_refused = on_refused
 

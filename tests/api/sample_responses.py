@@ -48,6 +48,8 @@ _NODE = {
     "uptime_s": 1.0,
     "participants": [],
     "absent": [],
+    "absent_with_commits": [],
+    "connections": {"open": 1, "open_max": 100, "instances": 0, "instances_max": 50, "max_connections": 100},
     "resources": ["a"],
     "reports": [{"branch": "a", "reporter": "a1" * 16, "ago_ms": 1, "overdue": [_OVERDUE_WORK]}],
     "peers": ByName(n2={"up": True}),

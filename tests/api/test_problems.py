@@ -17,7 +17,8 @@ def report(name: str, ago_ms: int = 100, reporter: str = "a", **said: Any) -> di
 def node(*reports: dict[str, Any], uptime_s: float = 300.0, **said: Any) -> dict[str, Any]:
     """Build a minimal node status."""
     about = {"resources": ["ledger"], "participants": [], "absent": [], "uptime_s": uptime_s}
-    return {**about, "reports": list(reports), **said}
+    usage = {"open": 1, "open_max": 100, "instances": 0, "instances_max": 50, "max_connections": 100}
+    return {**about, "connections": usage, "absent_with_commits": [], "reports": list(reports), **said}
 
 
 def only(*nodes: dict[str, Any]) -> Problem:
@@ -43,16 +44,14 @@ def test_silent_resolver_is_reported() -> None:
     assert problem.text.endswith("raftcoord resolver run")
 
 
-def test_missing_resolver_hint_mentions_old_releases() -> None:
+def test_resolver_that_never_reported_is_missing_after_startup() -> None:
     problem = only(node(uptime_s=300))
     assert problem.what == "No resolver has reported on ledger since the nodes started 5 min ago."
-    assert "or it runs an earlier release that sends no reports" in problem.why
     assert find_problems({"n1": node(uptime_s=3)}) == []
 
 
-def test_no_resolver_warning_for_old_nodes_or_no_databases() -> None:
+def test_no_resolver_warning_without_databases() -> None:
     assert find_problems({"n1": node(resources=[])}) == []
-    assert find_problems({"n1": {"uptime_s": 300.0, "participants": []}}) == []
 
 
 def test_unreachable_database_is_reported_with_reason() -> None:
@@ -73,9 +72,7 @@ def test_stuck_branches_are_reported_with_count_and_age() -> None:
 
 def test_participant_is_absent_only_if_all_nodes_agree() -> None:
     here, away = node(report("ledger"), participants=["bank"]), node(report("ledger"), absent=["bank"])
-    of_an_earlier_release = {"uptime_s": 300.0, "participants": ["bank"]}
     assert find_problems({"n1": here, "n2": away}) == []
-    assert find_problems({"n1": of_an_earlier_release, "n2": away}) == []
     assert only(away, away).what == "bank is not connected."
 
 

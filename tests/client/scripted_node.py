@@ -41,7 +41,7 @@ class ScriptedNode:
     Attributes:
         answers: A Step or a fixed response for each method.
         asked: The (method, params) pairs received so far.
-        leading: The leader hint, or None to send none, like an older node.
+        leading: The leader hint, or None to send none.
         readers: The connections subscribed to leader hints.
     """
 

@@ -976,8 +976,10 @@ def test_invalid_timestamp_closes_connection(wall_ms: int, tmp_path: Path, caplo
         ("peer", {"boot": "its own"}, "answers itself; check the peer addresses in cluster.yaml"),
         ("peer", {"cluster_name": "other"}, "belongs to another cluster"),
         ("peer", {"nodes": 5}, "did not send its identity and the members"),
-        ("peer", {"release": ["0.9", 60, 70, 0]}, "runs release 0.9, which is too new: it needs cluster version 60"),
-        ("peer", {"release": ["0.0", 1, 2, 0]}, "runs release 0.0, which is too old: it can read cluster version 2"),
+        ("peer", {"release": ["9.0", 60, 70, 0]}, "runs release 9.0, which is too new: it needs cluster version 60"),
+        ("peer", {"release": ["0.9.0", 3, 7, 0]}, "runs raftcoord 0.9.0, which is too old"),
+        ("peer", {"release": ["0+source", 3, 6, 0]}, "runs a release of raftcoord that is too old"),
+        ("peer", {"release": None}, "runs a release of raftcoord that is too old"),
         ("peer", {"release": "0.1"}, "does not report which release it runs"),
     ],
 )

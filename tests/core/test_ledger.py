@@ -408,7 +408,7 @@ def test_settled_damage_closes_branch_and_expires() -> None:
 
 
 def test_unsettled_damage_is_never_forgotten() -> None:
-    """Damage acknowledged by an older release is kept too: only that record stops its branch from rolling back."""
+    """Damage from an Acknowledge command is kept too: only that record stops its branch from rolling back."""
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Heuristic(T, "a", "gone", 5))

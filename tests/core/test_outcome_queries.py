@@ -255,7 +255,7 @@ def test_check_new_txid_rejects_used_old_and_future_txids() -> None:
 
 
 def test_txid_used_error_warns_of_possible_commit() -> None:
-    """Without a digest (an earlier release, or an operator's record), a resubmission cannot be recognised."""
+    """Without a digest (cluster version 3, or an operator's record), a resubmission cannot be recognised."""
     here = Here()
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed, match="If that was this very transaction, it is done"):

@@ -19,7 +19,6 @@ from raftcoord.core.commands import (
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Propose
 from raftcoord.core.releases import (
-    UNREPORTED_RELEASE,
     NodeRelease,
     check_release_compatible,
     highest_common_version,
@@ -37,23 +36,23 @@ from raftcoord.types import NodeName, TxId, Verdict
 N2, N3 = NodeName("n2"), NodeName("n3")
 FILL = RecordLostOutcome(TxId.new(1, bytes(10)), Verdict.ABORT, (), "ann", "seen", 1)
 THIS = NodeRelease("this", 3, 4, 0)
-"""The release before this one."""
+EARLIER = NodeRelease("earlier", 3, 3, 0)
 
 
 @pytest.mark.parametrize(
     ("theirs", "own", "why"),
     [
-        (UNREPORTED_RELEASE, THIS._replace(version=3), ""),
-        (UNREPORTED_RELEASE, THIS, ""),
+        (EARLIER, THIS._replace(version=3), ""),
+        (EARLIER, THIS, ""),
         (
             NodeRelease("next", 4, 5, 4),
             THIS._replace(version=3),
             "",
         ),  # this node has not applied the upgrade yet
         (
-            UNREPORTED_RELEASE,
+            EARLIER,
             THIS._replace(version=4),
-            "node n3 runs an earlier release, which is too old: it can read cluster version 3",
+            "node n3 runs release earlier, which is too old: it can read cluster version 3",
         ),
         (
             NodeRelease("next", 4, 5, 0),
@@ -88,19 +87,18 @@ def test_node_reports_version_after_bootstrap() -> None:
     assert make_own_release("x", ledger) == NodeRelease("x", OLDEST, NEWEST, 0)
     ledger.apply(SetClusterId("ab" * 8), 1, 2)
     ledger.apply(RaiseVersion(NEWEST), 1, 3)
-    assert parse_release(list(make_own_release("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
-    assert parse_release(None) == UNREPORTED_RELEASE
+    assert parse_release("n3", list(make_own_release("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
 
 
 @pytest.mark.parametrize("said", [[], ["x", 3, 4], ["x", 3, 4, "4"], ["x" * 999, 3, 4, 4], "x", {}, 4])
 def test_malformed_release_is_refused(said: object) -> None:
     with pytest.raises(ConfigError, match="does not report which release it runs"):
-        parse_release(said)
+        parse_release("n3", said)
 
 
 def test_new_commands_need_a_raised_cluster_version() -> None:
     assert MIN_VERSION_BY_COMMAND[RecordLostOutcome] == 4
-    with pytest.raises(NotYet, match=r"needs version 4 of the cluster, which has 3 .* run `raftcoord upgrade`"):
+    with pytest.raises(NotYet, match=r"needs version 4 of the cluster, which has 3; .* run `raftcoord upgrade`"):
         check_version(FILL, OLDEST)
     check_version(FILL, NEWEST)
     check_version(SetClusterId(""), OLDEST)
@@ -129,7 +127,7 @@ def test_cluster_version_never_decreases() -> None:
 
 
 def test_old_version_ledger_stores_no_new_fields() -> None:
-    """An older release rejects a row with an unknown field."""
+    """A release that lacks a field rejects a row that has it."""
     _, text, _ = snapshot_row(SnapshotHead("demo", 1, 1, INITIAL_FIELDS))
     assert json.loads(text).keys() == {"cluster_name", "index", "term"}
 
@@ -168,8 +166,8 @@ def test_upgrade_requires_support_from_all_members() -> None:
     for others, why in (
         ({N2: own, N3: THIS}, f"node n3 runs release this, which does not read version {NEWEST}, and nothing was"),
         (
-            {N2: own, N3: UNREPORTED_RELEASE},
-            f"node n3 runs an earlier release, which does not read version {NEWEST}, and nothing was",
+            {N2: own, N3: EARLIER},
+            f"node n3 runs release earlier, which does not read version {NEWEST}, and nothing was",
         ),
         ({N2: None, N3: own}, r"node n2 has not been in contact .*raftcoord node remove n2"),
     ):

@@ -7,6 +7,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from raftcoord import limits
+from raftcoord._internal.releases import RELEASE, RELEASE_KEY
 from raftcoord.types import TxId
 from tests.fuzz.shapes import altered, as_request, damaged, ints, packed, texts, values
 from tests.node.world import NOW_MS
@@ -59,7 +60,7 @@ def framed(message: Any) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-greeting = st.sampled_from([[0, 1, "hello", [1, "client", {"name": "t"}]]])
+greeting = st.sampled_from([[0, 1, "hello", [1, "client", {"name": "t", RELEASE_KEY: RELEASE}]]])
 numbered = st.tuples(st.integers(2, 5), requests)
 later = st.one_of(
     numbered.map(lambda pair: [0, pair[0], *pair[1]]),

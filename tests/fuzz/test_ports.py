@@ -39,7 +39,7 @@ branch_requests = st.one_of(
     _asked("resolve", txids, branch_names | values, timeouts | values),
     st.tuples(st.sampled_from(["status", "resolve", "decide"]) | texts, st.lists(values, max_size=4)),
 )
-votes = st.sampled_from([[1, ""], [1, ""], [2, ""], [0, "sold out"]])
+votes = st.sampled_from([[1, ""], [1, ""], [2, ""], [0, "sold out", "voted-no", None]])
 refusals = st.builds(
     RpcError,
     st.sampled_from(

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
 
+from raftcoord._internal.releases import RELEASE, RELEASE_KEY
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.errors import NotTrusted
 from raftcoord.rpc.dial import connect
@@ -34,7 +35,7 @@ from tests.support import memory
 from tests.support.effort import PROFILE, examples
 
 GROWTH_BYTES_MAX = 2 << 20
-HELLO = framed([0, 1, "hello", [1, "client", {"name": "t"}]])
+HELLO = framed([0, 1, "hello", [1, "client", {"name": "t", RELEASE_KEY: RELEASE}]])
 FRAMES = {"suite": 5_000, "nightly": 1_000_000}[PROFILE]
 PEAK_GROWTH_MB_MAX = 16
 

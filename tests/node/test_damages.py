@@ -243,7 +243,7 @@ async def test_acknowledge_requires_valid_name(who: object) -> None:
         assert (await client.ask("acknowledge", txid, "ledger", "x" * limits.WHO_LENGTH_MAX))["acknowledged_by"]
 
 
-async def test_acknowledge_completes_branch_left_open_by_older_release() -> None:
+async def test_acknowledge_completes_branch_left_open_by_acknowledge_command() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -336,7 +336,7 @@ async def test_forgotten_damaged_branch_is_not_presumed_aborted() -> None:
         await client.ask("complete", sound, ["ledger"])
         await client.ask("report_damage", damaged, "ledger", "nothing is prepared there")
         await client.ask("acknowledge", damaged, "ledger", "ann")
-        older = commit_of(served, "ledger")  # as an older release acknowledged it
+        older = commit_of(served, "ledger")  # acknowledged by an Acknowledge command
         for command in (Heuristic(older, "ledger", "gone", 0), Acknowledge(older, "ledger", "ann", 0)):
             served.consensus.log.append(command)
         served.consensus.log.append(Complete(((older, ("ledger",)),)))

@@ -210,7 +210,7 @@ async def test_failed_damage_record_is_retried() -> None:
 async def test_abort_of_committed_branch_is_damage() -> None:
     async with serving_one() as served:
         bank = await Bank("a", prepare=[1, ""], abort=RpcError("already_committed", "it is")).join(served)
-        await Bank("b", prepare=[0, "no"]).join(served)
+        await Bank("b", prepare=[0, "no", "voted-no", None]).join(served)
         client, txid = await Caller.of(served), new_txid()
         await client.submit(txid, "a", "b")
         await async_until(lambda: list(served.consensus.ledger.damages()))
@@ -231,7 +231,7 @@ async def test_abort_of_forgotten_commit_is_not_damage(
             asked = asyncio.ensure_future(client.refused("submit", txid, {"a": 1, "b": 1}, 5000, "decided"))
             await async_until(lambda: committed.silent and refusing.silent)
             served.consensus.log.append(AdvanceHorizon(txid.ms + 1))
-            refusing.speak([0, "it was finished here"])
+            refusing.speak([0, "it was finished here", "voted-no", None])
             await committed.hears("abort", txid)
             await async_until(lambda: served.node.delivery.count_pending("a") == 0)
             assert (await asked).code == "in_doubt"

@@ -20,6 +20,7 @@ import msgpack
 import pytest
 
 from raftcoord import AsyncClient, Verdict
+from raftcoord._internal.releases import RELEASE, RELEASE_KEY
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import TxId
 from tests.node.process_config import write_config
@@ -41,7 +42,7 @@ def frame_body(body: bytes) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-HELLO = framed([0, 1, "hello", [1, "client", {"name": "stranger"}]])
+HELLO = framed([0, 1, "hello", [1, "client", {"name": "stranger", RELEASE_KEY: RELEASE}]])
 EMPTY_MAPS = b"\xdc\xff\xff" + b"\x80" * 0xFFFF
 
 

@@ -141,7 +141,7 @@ async def test_moved_submit_waits_for_its_duplicate() -> None:
 
 async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() -> None:
     async with connected(prepare=SILENCE) as world:
-        await Bank("card", prepare=[int(VoteKind.NO), "declined"]).join(world.first, world.second)
+        await Bank("card", prepare=[int(VoteKind.NO), "declined", "voted-no", None]).join(world.first, world.second)
         running = world.start(world.client.saga, {"bank": 1, "card": 2}, wait="completed", timeout=LONG_S)
         await async_until(lambda: world.bank.silent)
         world.isolate()
@@ -151,7 +151,7 @@ async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() ->
         assert [method for method, _ in world.bank.heard][:2] == ["prepare", "abort"]
 
 
-@pytest.mark.parametrize("obstacle", ["absent participant", "overload", "old node"])
+@pytest.mark.parametrize("obstacle", ["absent participant", "overload"])
 async def test_submit_that_cannot_move_commits_after_the_partition(obstacle: str) -> None:
     async with connected() as world:
         await Bank("near").join(world.first)
@@ -160,7 +160,6 @@ async def test_submit_that_cannot_move_commits_after_the_partition(obstacle: str
         running = world.start(world.client.submit, {name: 1}, locks=["job"], timeout=LONG_S)
         await async_until(lambda: len(world.locks) == 2)
         world.second.node.transactions._running_max = 0 if obstacle == "overload" else 100
-        world.client._requests.nodes.in_use.handles_isolation = obstacle != "old node"
         world.isolate()
         world.log.append(Release(OTHER.lease, (1,)))
         assert not (await asyncio.wait([running], timeout=10))[0]
@@ -203,7 +202,7 @@ async def test_no_vote_keeps_its_reason_and_releases_the_lock(heals_first: bool)
         world.isolate()
         await asyncio.wait([running], timeout=3.03)
         world.isolate(not heals_first)
-        world.bank.speak([int(VoteKind.NO), "declined"])
+        world.bank.speak([int(VoteKind.NO), "declined", "voted-no", None])
         assert (await running).reason == "declined"
         world.isolate(False)
         await async_until(lambda: not world.locks)
@@ -256,8 +255,7 @@ async def test_isolated_node_does_not_report_a_grant() -> None:
         assert (await caller.refused("lock", *request)).code == "unavailable"
 
 
-@pytest.mark.parametrize("is_old_node", [True, False])
-async def test_client_rejects_a_grant_that_outlasted_its_lease(is_old_node: bool) -> None:
+async def test_client_rejects_a_grant_that_outlasted_its_lease() -> None:
     """The grant arrives late, while the renewals confirm a waiting ticket with the same number."""
     async with connected() as world:
         locking, lock = world.client._locking, world.client.lock("job", timeout=LONG_S, ttl=1)
@@ -270,7 +268,6 @@ async def test_client_rejects_a_grant_that_outlasted_its_lease(is_old_node: bool
             for command in Expire(((lease.id, lease.renewed),)), OTHER, request:
                 world.log.append(command)
             skipped.append(1)
-            locking.nodes.in_use.handles_isolation = not is_old_node
             lock.renewed(locking.now())
             return granted
 
@@ -279,7 +276,7 @@ async def test_client_rejects_a_grant_that_outlasted_its_lease(is_old_node: bool
         waiting = world.start(lock.acquire)
         await asyncio.wait([waiting], timeout=0.2)
         assert not lock.held
-        assert len(world.first.proposed(Acquire)) == 1 + is_old_node, "only an old node costs the place in the queue"
+        assert len(world.first.proposed(Acquire)) == 1, "the ticket keeps its place in the queue"
         world.log.append(Release(OTHER.lease, (1,)))
         assert (await waiting).held
 

@@ -19,7 +19,7 @@ from raftcoord.errors import InDoubt
 from raftcoord.node.http.app import HttpCaller
 from raftcoord.rpc.codes import OVERLOADED, RpcError
 from tests.node.local_consensus import Log
-from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Caller, Clock, Served, new_txid, serving
+from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Clock, Served, new_txid, serving
 from tests.support.until import async_until
 
 VIRTUAL_TIMEOUT_S = 300
@@ -296,15 +296,12 @@ async def test_repeat_returns_the_recorded_outcome_when_all_nodes_stop() -> None
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-async def test_node_waits_for_an_http_caller_but_not_for_an_earlier_client(is_committed: bool) -> None:
+async def test_node_waits_for_an_http_caller(is_committed: bool) -> None:
     async with open_shop() as (client, nodes, seats, _):
         seats.script.update(commit=SILENCE, abort=SILENCE)
         txid = new_txid()
         first = await (client.submit(BOOKING, txid=txid) if is_committed else client.resolve(txid))
         request = SUBMIT.build_request(txid, BOOKING, 600_000, "completed", compute_digest(BOOKING))
-        earlier_client = await Caller.of(nodes[1])
-        assert (await earlier_client.ask("submit", *SUBMIT.encode(request)))[0] == first.state
-
         repeat = asyncio.get_running_loop().create_future()
         nodes[1].node.handlers.submit(request, HttpCaller(), repeat.set_result)
         assert await is_still_waiting(repeat)

@@ -56,7 +56,7 @@ async def test_participant_cannot_forge_operator_reason() -> None:
                 "its lock 'orders' was broken by ann: it hangs",
             )
         ):
-            await Bank(f"b{number}", prepare=[0, said]).join(served)
+            await Bank(f"b{number}", prepare=[0, said, "voted-no", None]).join(served)
             _, reason, branch, *_ = await client.submit(new_txid(), f"b{number}")
             assert (reason, branch) == (f"participant b{number} says: {said}", f"b{number}")
 
@@ -382,7 +382,7 @@ def test_abort_is_not_delivered_if_decision_may_be_lost() -> None:
             await client.ask("node")
             joined.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, gap=lost))
             in_doubt = await Bank("in-doubt", prepare=YES).join(new)
-            paid = await Bank("paid", prepare=[0, "it was committed before"]).join(new)
+            paid = await Bank("paid", prepare=[0, "it was committed before", "voted-no", None]).join(new)
             with pytest.raises(RpcError) as error:
                 await answer
             assert error.value.code == "in_doubt"

@@ -95,7 +95,7 @@ def test_local_client_refuses_missing_data(tmp_path: Path, is_upgraded: bool) ->
     assert not list(tmp_path.iterdir())
 
 
-def test_moved_release_0_3_directory_with_edited_config_is_refused(tmp_path: Path) -> None:
+def test_moved_directory_without_node_list_and_with_edited_config_is_refused(tmp_path: Path) -> None:
     file = as_in_0_3(tmp_path / "old")
     file.write_text(f"# our shop\n{file.read_text()}")
     moved = file.parent.rename(tmp_path / "new")

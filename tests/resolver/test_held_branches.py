@@ -155,7 +155,7 @@ def test_session_of_another_user_is_reported_with_its_id(my: MariaDbBank, nodes:
 def test_branch_without_named_lock_is_retried_after_its_session_ends(
     my: MariaDbBank, nodes: Nodes, looking: Look
 ) -> None:
-    """Release 0.2.0 takes no lock.
+    """The branch is prepared without a lock.
 
     The resolver has its own user here, because root also sees the sessions of other tests.
     """

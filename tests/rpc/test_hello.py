@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftcoord._internal.releases import RELEASE, RELEASE_KEY
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, RemoteProtocolError, Unavailable
 from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.connection import Connection
@@ -27,7 +28,7 @@ def test_on_hello_receives_role_and_returns_details() -> None:
         async with listening(recorder) as port:
             raw = await RawEnd.open(port.port)
             await raw.send(framed((0, 9, "hello", [1, "participant", {"name": "bank-a"}])))
-            assert await raw.message() == [1, 9, None, [1, {"node": "n1"}]]
+            assert await raw.message() == [1, 9, None, [1, {RELEASE_KEY: RELEASE, "node": "n1"}]]
             assert recorder.events == [("open",), ("hello", "participant", {"name": "bank-a"})]
             await raw.close()
 

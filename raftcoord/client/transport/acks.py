@@ -53,8 +53,8 @@ _Queue = deque[tuple[TxId, tuple[str, ...]]]
 async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
     """Send a batch of acknowledgements within ``seconds``. Raises RaftcoordError if no node confirms it.
 
-    If the node rejects the batch, each acknowledgement is resent separately. The batch may contain one invalid entry,
-    or the node may run release 0.2, which does not accept batches.
+    If the node rejects the batch, each acknowledgement is resent separately, so that one invalid entry does not
+    lose the others.
     """
     until = monotonic() + seconds
     if len(batch) > 1:

@@ -103,13 +103,11 @@ class BlockingLink(Link):
                 on_notify=self.on_notify,
             )
             conn.on_end = self.on_disconnect
-            self.on_handshake(conn, hello, monotonic())
+            run_now(self.accept_node(conn, hello, monotonic()))
             if self.closed:
                 conn.close(self.why)
         except RaftcoordError as error:
-            self.why = str(error)
-            if conn is not None:
-                conn.close(self.why)
+            self.on_dial_failure(conn, error)
         finally:
             dialed.set()
 

@@ -15,6 +15,7 @@ from raftcoord.api.roster import NodeAddress
 from raftcoord.client.transport.link import CONNECT_S_MAX, Link
 from raftcoord.client.transport.runtime import Runtime
 from raftcoord.client.transport.settings import ClientSettings
+from raftcoord.errors import ConfigError
 
 DISCOVERY_TIMEOUT_S: Final = 3.0
 """How long to wait for unresponsive addresses before choosing a cluster (s).
@@ -151,6 +152,12 @@ class Nodes:
                     f"the addresses lead to different clusters ({found}); stop the node of the wrong cluster, or "
                     "remove its address"
                 )
+
+    def check_releases(self) -> None:
+        """Raise ConfigError if every node is too old, so that a retry is useless. Call it after trying them all."""
+        links = self.links
+        if links and all(link.is_too_old for link in links):
+            raise ConfigError(links[0].why)
 
     def set_active_link(self, link: Link) -> None:
         """Make ``link`` the active link after a successful request."""

@@ -25,7 +25,7 @@ _RETRY_DELAY_S: Final = 0.1
 async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
     """Check that a node is ready to decide ``txid``, and return the cluster id.
 
-    Raises Unavailable, FutureTxid or ForgottenTxid if the check fails.
+    Raises Unavailable, FutureTxid, ForgottenTxid or ConfigError if the check fails.
     """
     if nodes.links and not nodes.failing and nodes.cluster.id:
         link = nodes.in_use
@@ -37,6 +37,7 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
         refusals = await _probe_all(nodes, txid, deadline)
         if not refusals:
             return nodes.cluster.id
+        nodes.check_releases()
         wrong = next((each for each in refusals if not isinstance(each, Unavailable)), None)
         if wrong is not None:
             raise wrong

@@ -176,7 +176,7 @@ class SideChannel:
 
     async def _send_heartbeat(self, link: Link, txids: list[TxId]) -> None:
         try:
-            with suppress(RaftcoordError):  # the node is down, or runs a release without heartbeats
+            with suppress(RaftcoordError):  # the node is down
                 for at in range(0, len(txids), limits.HEARTBEAT_TXIDS_MAX):
                     deadline = self._nodes.runtime.time() + _HEARTBEAT_TIMEOUT_S
                     await self._executor.ask_node(link, deadline, ALIVE, txids[at : at + limits.HEARTBEAT_TXIDS_MAX])

@@ -1,4 +1,4 @@
-"""The ledger table that stores the cluster id, its ticket keys and legacy node identities."""
+"""The ledger table that stores the cluster id, its ticket keys and the identities from ``ReplaceIdentity``."""
 
 from __future__ import annotations
 

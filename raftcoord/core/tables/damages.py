@@ -36,11 +36,11 @@ class Damage(NamedTuple):
     """The record of a branch that ended outside the protocol.
 
     ``acknowledged_by`` names the operator who handled the damage, or is "". ``settled_ms`` is the time at which a
-    ``Settle`` command acknowledged the damage. It is 0 if the damage is unacknowledged or was acknowledged by an older
-    release.
+    ``Settle`` command acknowledged the damage. It is 0 if the damage is unacknowledged or was acknowledged by an
+    ``Acknowledge`` command.
 
-    A record that an older release acknowledged is kept permanently. Older releases marked the branch as complete, so
-    its COMMIT can be forgotten. Without the record, the branch would then receive ABORTED.
+    A record that ``Acknowledge`` has acknowledged is kept permanently. Its branch was marked as complete, so its COMMIT
+    can be forgotten. Without the record, the branch would then receive ABORTED.
     """
 
     txid: TxId
@@ -82,7 +82,7 @@ class Heuristic(NamedTuple):
 
 
 class Acknowledge(NamedTuple):
-    """Acknowledge one branch's damage. Only older releases propose this command; Settle replaces it."""
+    """Acknowledge one branch's damage. Stored logs contain this command, but nodes propose Settle."""
 
     txid: TxId
     branch: str

@@ -84,8 +84,7 @@ def extend_range(gap: LostRange | None, since_ms: int, until_ms: int, now_ms: in
     (consensus/peers.py). The number is a timestamp, because a counter would repeat if the same backup were restored
     twice.
 
-    Earlier releases compare the end of the range instead of the number. Every recovery therefore also moves the end
-    forward.
+    Every recovery also moves the end of the range forward.
     """
     if gap is None:
         return LostRange(max(1, now_ms), since_ms, until_ms)

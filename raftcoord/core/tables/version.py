@@ -13,8 +13,7 @@ cannot read. So any node can go back to the previous release and keep its data.
                        the format of their own node.db
 
 Nodes of two releases apply the same log. So the effect of a command may change only with the version: its rule checks
-``number``. New kinds of messages are not part of the log. They are sent to peers whose release can read them
-(``Peers.reading``), independently of the version.
+``number``. New kinds of messages are not part of the log. They depend on the peer's release, and not on the version.
 
 The version is also the format of node.db. A release that is too old finds it in the header of the file and reports it.
 """
@@ -36,7 +35,7 @@ from raftcoord.core.tables.table import (
 )
 
 OLDEST: Final = 3
-"""The lowest version that this release can run in. The previous release runs in 3 to 6, so both can share a cluster."""
+"""The lowest version that this release can run in. A cluster keeps its version until `raftcoord upgrade`."""
 NEWEST: Final = 7
 """The highest version that this release can write. No ``since`` may be above it."""
 
@@ -44,11 +43,7 @@ DIGESTS_VERSION: Final = 4
 """The first cluster version in which decisions and submit requests may carry a payload digest."""
 
 CAUSES: Final = 6
-"""The first cluster version in which an ABORT may store a cause and a code.
-
-Nodes, clients and participants that announce this version in their hello exchange these fields regardless of the
-cluster version.
-"""
+"""The first cluster version in which an ABORT may store a cause and a code."""
 
 KEPT_LOCKS_VERSION: Final = 7
 """The first cluster version in which a lock that is kept for a transaction admits that transaction's requests."""

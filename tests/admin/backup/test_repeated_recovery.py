@@ -100,16 +100,10 @@ def ledger(*recovery: int) -> Ledger:
         ({"recovery": 5}, False),
         ({"recovery": 4, "lost_until_ms": 99}, True),
         ({"recovery": 6, "lost_until_ms": 80}, False),
-        ({"lost_until_ms": 89}, True),
-        ({"lost_until_ms": 90}, False),
-        ({}, True),
     ],
 )
 def test_latest_recovery_wins_over_longest_lost_range(said: dict[str, int], has_missed_it: bool) -> None:
-    """One backup was restored twice, the second time with a shorter --ahead.
-
-    Earlier releases do not number recoveries.
-    """
+    """One backup was restored twice, the second time with a shorter --ahead."""
     here: Any = SimpleNamespace(_ledger=lambda: ledger(5, 0, 90))
     name: Any = "n2"
     with pytest.raises(Superseded) if has_missed_it else nullcontext():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import random
 from collections import deque
 from collections.abc import Callable
@@ -88,10 +87,8 @@ class _World:
         self._rng = rng
         self._participants = {name: _Participant(each, loop, rng) for name, each in mix.services.items()}
         self._methods = {SUBMIT.method: OperationHandler(SUBMIT, self._coordinate)}
-        optional = {"count_backlog": lambda name: self._participants[name].open_requests}
-        accepted = inspect.signature(FairQueue).parameters  # earlier releases have fewer
         self._queue = FairQueue(
-            TimerQueue(), NodeBounds(), lambda: 0, **{name: optional[name] for name in optional.keys() & accepted}
+            TimerQueue(), NodeBounds(), lambda: 0, count_backlog=lambda name: self._participants[name].open_requests
         )
 
     def _coordinate(self, request: SubmitRequest, _: Any, answer: Callable[[bool], None]) -> None:
@@ -139,8 +136,7 @@ class _World:
                 self._loop.call_later(0.001 if response is True else _BACKOFF_S, self._submit, program, conn, result)
 
         conn.open_requests += 1
-        if hasattr(self._queue, "on_request"):  # release 0.11 visits every connection instead
-            self._queue.on_request(conn, conn)
+        self._queue.on_request(conn, conn)
         payloads = dict.fromkeys(self._rng.choice(program.orders))
         request = SubmitRequest(bytes(16), payloads, round(program.timeout_s * 1000), "decided")
         try:

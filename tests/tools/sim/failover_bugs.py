@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raftcoord.client.locks import AsyncLock, _Lease
 from raftcoord.client.transport import failover
-from raftcoord.node import port_rpc
 from raftcoord.node.lock_queue import LockQueue
 from tests.consensus.injected_bugs import both, replacing
 
@@ -14,15 +13,11 @@ def _extend_unless_lost(self: AsyncLock, sent_at: float) -> None:
         self._until = max(self._until, sent_at + self._lease.lasts_s)
 
 
-grant_without_barrier = replacing(
-    (LockQueue, "_wait_after_barrier", LockQueue._wait), (port_rpc, "HANDLES_ISOLATION_KEY", "unused")
-)
-"""A node of release 0.7."""
+grant_without_barrier = replacing((LockQueue, "_wait_after_barrier", LockQueue._wait))
+"""The node reports a grant without confirming that it has a majority."""
 lapsed_ticket_is_extended = replacing((AsyncLock, "renewed", _extend_unless_lost))
 stale_grant_is_accepted = both(grant_without_barrier, lapsed_ticket_is_extended)
 """The node and the client each prevent a stale grant, so the bug needs both changes."""
 
 late_copy_is_ignored = replacing((_Lease, "expect_late_copy", lambda self, number: None))
-request_stays_at_isolated_node = replacing(
-    *((failover, name, lambda *_: False) for name in ("must_leave", "must_hand_over"))
-)
+request_stays_at_isolated_node = replacing((failover, "must_leave", lambda *_: False))
