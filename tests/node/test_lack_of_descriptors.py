@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.processes.local_cluster import LocalCluster
-from tests.releases.data import write_config
+from tests.support.configs import write_config
 from tests.support.until import until
 
 pytest.importorskip("uvicorn")

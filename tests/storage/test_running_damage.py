@@ -228,7 +228,7 @@ def test_writes_pruning_and_regrouping_cause_no_false_alarm(
 
 
 @pytest.mark.parametrize(
-    "archive", sorted(Path(__file__).parents[1].glob("releases/data-of-*.tar.gz")), ids=lambda path: path.name
+    "archive", sorted(Path(__file__).parents[1].glob("stored_data/data-of-*.tar.gz")), ids=lambda path: path.name
 )
 def test_ledgers_of_all_releases_cause_no_false_alarm(tmp_path: Path, archive: Path) -> None:
     with tarfile.open(archive) as packed:

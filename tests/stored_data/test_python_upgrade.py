@@ -10,7 +10,7 @@ from tests.support.paths import program_environment
 
 def test_jobs_run_with_their_own_account_or_wait_with_reason(tmp_path: Path) -> None:
     lines = subprocess.check_output(
-        [sys.executable, "-m", "tests.releases.jobs_of_a_python", "finish", str(tmp_path / "orders.db")],
+        [sys.executable, "-m", "tests.stored_data.jobs_of_a_python", "finish", str(tmp_path / "orders.db")],
         input=Path(__file__).with_name("jobs-of-python-3.11.sql").read_text(),
         env=program_environment() | {"RAFTCOORD_URL": "none"},
         cwd=tmp_path,

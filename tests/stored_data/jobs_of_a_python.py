@@ -1,4 +1,4 @@
-"""``python -m tests.releases.jobs_of_a_python ROLE FILE``: a shop whose jobs outlive the version of Python.
+"""``python -m tests.stored_data.jobs_of_a_python ROLE FILE``: a shop whose jobs outlive the version of Python.
 
     store   leaves keys, tasks and failed undos, and prints their rows as SQL
     finish  reads that SQL, repeats the requests, runs the jobs, and prints each call and each job that remains
