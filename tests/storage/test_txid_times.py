@@ -39,8 +39,8 @@ OVERLAPPING = 8
 Filled = tuple[NodeDb, list[Decision]]
 
 
-def fill_as_0_9(db: NodeDb, dating: str) -> list[Decision]:
-    """Group all final decisions. tests/releases/from_0_9/test_payment_files.py uses the real release."""
+def fill_with_overlapping_groups(db: NodeDb, dating: str) -> list[Decision]:
+    """Group all final decisions. test_payment_files.py opens a recorded ledger of this form."""
     with patch.object(groups, "OVERLAP_MAX", COUNT):
         return fill_dated(db, dating)
 
@@ -55,17 +55,17 @@ def dating(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.fixture(params=["written", "upgraded", "copied from 0.9"])
+@pytest.fixture(params=["written", "regrouped", "copied with overlaps"])
 def filled(request: pytest.FixtureRequest, dating: str, tmp_path: Path) -> Iterator[Filled]:
     if request.param == "written":
         db = opened(tmp_path / "n1", bounds=BOUNDS)
         made = fill_dated(db, dating)
     else:
         with closing(opened(tmp_path / "old")) as old:
-            made = fill_as_0_9(old, dating)
+            made = fill_with_overlapping_groups(old, dating)
             info = old.snapshot_to(tmp_path / "copy")
-        db = opened(tmp_path / ("old" if request.param == "upgraded" else "n1"), bounds=BOUNDS)
-        if request.param != "upgraded":
+        db = opened(tmp_path / ("old" if request.param == "regrouped" else "n1"), bounds=BOUNDS)
+        if request.param != "regrouped":
             db.install(tmp_path / "copy", info)
     with closing(db):
         yield db, made
@@ -161,7 +161,7 @@ def test_lowered_horizon_does_not_reveal_forgotten_rows(expired: Filled) -> None
 
 def test_failed_regrouping_loses_nothing(tmp_path: Path) -> None:
     with closing(opened(tmp_path)) as db:
-        made = fill_as_0_9(db, "one time")
+        made = fill_with_overlapping_groups(db, "one time")
     with patch.object(groups, "encode_decision_rows", side_effect=MemoryError), pytest.raises(MemoryError):
         opened(tmp_path)
     with closing(opened(tmp_path)) as db:
