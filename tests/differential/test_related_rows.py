@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.databases.banks import PostgreSqlBank
 from tests.differential.related_rows import FILTERED, LOGINS, VIEWS, observe
-from tests.releases.commits import RELEASE_0_7
-from tests.releases.pairs import Pair
 
 pytestmark = pytest.mark.parametrize("is_async", [False, True], ids=["synchronous", "asynchronous"])
 
@@ -51,14 +48,3 @@ def test_collector_does_not_affect_objects_in_cycles(postgresql: Any, is_async: 
     stale = run(collects=False)
     assert run(collects=True) == stale
     assert not any(stale[view][f"{login}/manual"] for view in VIEWS for login in LOGINS)
-
-
-@pytest.mark.nightly
-def test_lock_refreshes_the_unfiltered_rows_that_0_7_refreshed(
-    stale: dict[str, dict[str, list[str]]], postgresql: Any, is_async: bool, tmp_path: Path
-) -> None:
-    earlier = Pair(RELEASE_0_7, tmp_path).run(observe, postgresql, is_async, is_earlier=True)
-    for view in VIEWS:
-        for story, names in stale[view].items():
-            login, _ = story.split("/")
-            assert set(names) <= {*earlier[view][story], *FILTERED.get(login, ())}, (view, story)

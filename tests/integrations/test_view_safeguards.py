@@ -1,0 +1,50 @@
+"""The safeguards around a view keep its data correct, and report only real losses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.integrations.view_programs import lock_carts, run_all
+from tests.support.new_process import NewProcess
+
+ONCE = [201, "credit", "report"]
+REFRESHED = {"all/cart": 50951, "cart/cart": 50951, "unfiltered/cart": 50951}
+FILTERED = ["cart/joined", "joined/cart", "criteria/cart"]
+EXPECTED = {
+    **REFRESHED,
+    **{f"{name} {story}": ONCE for name in ("django", "flask", "fastapi") for story in ("succeeds", "fails")},
+    "django succeeds late": ONCE,
+    "flask succeeds late": ONCE,
+    "fastapi succeeds late": [409, "credit", "report"],
+    "django fails late": [503],
+    "fastapi fails late": [409],
+    **{name: [] for name in ("402 after undo", "task commit", "task rollback", "task autocommit")},
+    "login writes": ["WARNING"],
+    **dict.fromkeys(FILTERED, 950),
+    "flask fails late": [503],
+    "closes connections": False,
+    "302 after undo": ["ERROR", "ERROR"],
+    "task dropped": ["WARNING"],
+    "task dropped when adopted": ["WARNING"],
+    "task with UUID": [],
+    "login reads": [],
+    "accepts URL object": True,
+    "listens early": True,
+}
+
+
+@pytest.fixture(autouse=True)
+def without_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTCOORD_URL", "none")
+
+
+@pytest.mark.slow("it starts three frameworks")
+def test_views_keep_data_correct_and_log_only_losses(in_new_process: NewProcess, postgresql: Any) -> None:
+    assert in_new_process(run_all, postgresql, postgresql, [*REFRESHED, *FILTERED]) == EXPECTED
+
+
+@pytest.mark.nightly
+def test_lock_refreshes_what_the_login_has_read(in_new_process: NewProcess) -> None:
+    assert in_new_process(lock_carts, *REFRESHED) == REFRESHED
