@@ -136,8 +136,7 @@ class Participant(abc.ABC):
     def identity(self) -> str:
         """Return the identity of the stored state as 32 hexadecimal digits (obligation 10).
 
-        Participants written for older releases return "". The cluster accepts such a participant only if no identity is
-        registered under its name.
+        The default is "". The cluster accepts such a participant only if no identity is registered under its name.
         """
         return ""
 

@@ -17,9 +17,9 @@ import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
 
+from raftcoord.bank.operations import is_amount
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
 from raftcoord.participants.interface import Abort, Commit, Prepare
-from raftcoord.participants.operations import is_amount
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import TxId, Vote
 from tests.fuzz.damaged_files import spoiled

@@ -26,7 +26,7 @@ def process(config: Path, db: Path, *more: str) -> Iterator[subprocess.Popen[byt
     command = [
         sys.executable,
         "-m",
-        "raftcoord.participants",
+        "raftcoord.bank",
         "--config",
         str(config),
         "--name",

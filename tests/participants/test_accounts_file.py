@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from raftcoord.bank.accounts import AccountsFile
 from raftcoord.errors import ConfigError, CorruptionError
-from raftcoord.participants.accounts import AccountsFile
 from raftcoord.participants.clusters import ClusterPart
 from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.participants.sqlite import SqliteParticipant

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from raftcoord.bank.locks import Locks
 from raftcoord.consensus.entries import DecodedEntries
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.peers import Peers
@@ -26,7 +27,6 @@ from raftcoord.core.tables.table import TableChange
 from raftcoord.errors import Unavailable
 from raftcoord.node.delivery import _DeliveryQueue
 from raftcoord.node.sessions import Sessions
-from raftcoord.participants.locks import Locks
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.storage import snapshot
 from raftcoord.types import TxId, Verdict

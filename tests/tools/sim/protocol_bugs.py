@@ -11,6 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
+from raftcoord.bank import accounts
+from raftcoord.bank.accounts import AccountsFile
+from raftcoord.bank.locks import Locks
 from raftcoord.consensus import consensus, entries, proposals
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.host import Host
@@ -39,9 +42,6 @@ from raftcoord.node.completion import AckBatcher
 from raftcoord.node.recovery import Recovery
 from raftcoord.node.retention import HorizonAdvancer
 from raftcoord.node.transactions import RunningTransaction
-from raftcoord.participants import accounts
-from raftcoord.participants.accounts import AccountsFile
-from raftcoord.participants.locks import Locks
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.storage import snapshot
 from raftcoord.storage.node_db import NodeDb

@@ -25,11 +25,11 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 import msgpack
 
 from raftcoord._internal import permissions
+from raftcoord.bank.file_lock import FileLock
+from raftcoord.bank.operations import FENCE_PREFIX
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
 from raftcoord.participants import forks
 from raftcoord.participants.clusters import describe_cluster
-from raftcoord.participants.file_lock import FileLock
-from raftcoord.participants.operations import FENCE_PREFIX
 from raftcoord.types import TxId, Verdict, is_identity
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 _VERSION: Final = 1
 _MULTI_CLUSTER_VERSION: Final = 2
-"""The format version of a file that stores cluster names. Earlier releases cannot read a second cluster's branches."""
+"""The format version of a file that stores cluster names."""
 _CLUSTER_KEY_PREFIX: Final = "cluster:"
 """The key prefix for cluster names in the meta table."""
 _BUSY_TIMEOUT_MS: Final = 1_000

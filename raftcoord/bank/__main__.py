@@ -1,4 +1,4 @@
-"""``python -m raftcoord.participants --config cluster.yaml --name bank-a --db bank-a.db`` runs the SQLite participant.
+"""``python -m raftcoord.bank --config cluster.yaml --name bank-a --db bank-a.db`` runs the SQLite participant.
 
 It prints ``raftcoord participant NAME ready`` to stdout when the first node has accepted it, and logs to stderr.
 SIGTERM and SIGINT end it after the running batch. Exit codes: 0 stopped, 2 wrong arguments, cluster.yaml or file, 1 any
@@ -11,9 +11,10 @@ import argparse
 import sys
 from pathlib import Path
 
+from raftcoord.bank.options import accounts_of
 from raftcoord.config import load_clusters
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
-from raftcoord.participants.serve import accounts_of, serve_accounts
+from raftcoord.participants.serve import serve_accounts
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -30,7 +31,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _build_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m raftcoord.participants", description="The SQLite participant.")
+    parser = argparse.ArgumentParser(prog="python -m raftcoord.bank", description="The SQLite participant.")
     parser.add_argument(
         "--config",
         type=Path,
