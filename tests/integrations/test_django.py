@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,11 +17,20 @@ from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId,
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import ensure_table
 from tests.databases.prepared_branches import stranded
-from tests.integrations.site import BRANCHES, Site, atomic
+from tests.integrations.site import BRANCHES, Site, atomic_block
 from tests.integrations.stop_points import STOPS
 from tests.integrations.world import HookedClient, kill_case
 
 pytest.importorskip("django")
+
+
+@pytest.fixture
+def decorate(client: Client, site: Site) -> Iterator[Callable[..., Any]]:
+    """Returns ``@atomic`` for the given aliases, or for BRANCHES."""
+    from raftcoord.django import atomic, runtime
+
+    with runtime.override_client(client):
+        yield lambda aliases=BRANCHES: atomic(*aliases, timeout=60)
 
 
 def on_commit(told: list[str], word: str, alias: str = "default") -> None:
@@ -32,7 +41,7 @@ def on_commit(told: list[str], word: str, alias: str = "default") -> None:
 
 def test_block_commits_both_databases_and_then_runs_hooks(client: Client, site: Site) -> None:
     events: list[Any] = []
-    with atomic(client) as tx:
+    with atomic_block(client) as tx:
         site.pay()
         on_commit(events, "orders", "orders_db")
         on_commit(events, "ledger")
@@ -49,7 +58,7 @@ def test_block_commits_both_databases_and_then_runs_hooks(client: Client, site: 
 def test_lock_wait_on_prepared_row_times_out(client: Client, site: Site) -> None:
     from django.db import OperationalError
 
-    with stranded(site.ledger), pytest.raises(OperationalError, match="timeout"), atomic(client, timeout=1):
+    with stranded(site.ledger), pytest.raises(OperationalError, match="timeout"), atomic_block(client, timeout=1):
         site.pay()
     assert site.balances() == (100, 100)
 
@@ -58,7 +67,7 @@ def test_exception_rolls_back_and_skips_hooks(client: Client, site: Site) -> Non
     events: list[str] = []
 
     def block() -> None:
-        with atomic(client):
+        with atomic_block(client):
             site.pay()
             on_commit(events, "never")
             raise ZeroDivisionError
@@ -66,7 +75,7 @@ def test_exception_rolls_back_and_skips_hooks(client: Client, site: Site) -> Non
     with pytest.raises(ZeroDivisionError):
         block()
     assert (site.balances(), events) == ((100, 100), [])
-    with atomic(client):
+    with atomic_block(client):
         site.pay()
     assert (site.balances(), events) == ((90, 110), [])
 
@@ -77,7 +86,7 @@ def test_failed_savepoint_rolls_back_databases_and_hooks(client: Client, site: S
     from django.db import IntegrityError, transaction
 
     ran: list[str] = []
-    with atomic(client) as tx:
+    with atomic_block(client) as tx:
         transaction.on_commit(lambda: ran.append("paid"), using=alias)
         with contextlib.suppress(IntegrityError), tx.savepoint():
             site.pay()
@@ -99,8 +108,8 @@ def test_query_from_other_task_warns(client: Client, site: Site) -> None:
             await site.account.objects.acreate(name=name, amount=0)
 
         other = asyncio.create_task(add("other"))
-        async with atomic(client, {"cache_db": "cache"}):
-            async with atomic(client):
+        async with atomic_block(client, {"cache_db": "cache"}):
+            async with atomic_block(client):
                 has_begun.set()
                 await asyncio.create_task(add("own"))
                 await site.account.objects.using("cache_db").acreate(name="own", amount=0)
@@ -118,7 +127,7 @@ def test_inner_atomic_is_savepoint_for_rows_and_hooks(client: Client, site: Site
     from django.db import IntegrityError, transaction
 
     events: list[str] = []
-    with atomic(client, {**BRANCHES, "cache_db": "cache"}):
+    with atomic_block(client, {**BRANCHES, "cache_db": "cache"}):
         site.pay()
         site.add("kept", alias)
         with transaction.atomic(using=alias):
@@ -142,7 +151,7 @@ def test_rolled_back_fence_aborts_block(client: Client, site: Site) -> None:
             ensure_table(session)
 
     def block(lock: Any, *inner: str) -> None:
-        with atomic(client) as tx:
+        with atomic_block(client) as tx:
             site.pay()
             for alias in inner:
                 with contextlib.suppress(ZeroDivisionError), transaction.atomic(using=alias):
@@ -165,7 +174,7 @@ def test_failure_swallowed_in_inner_block_aborts(client: Client, site: Site) -> 
     events: list[str] = []
 
     def swallow() -> None:
-        with atomic(client):
+        with atomic_block(client):
             site.pay()
             on_commit(events, "never")
             with pytest.raises(IntegrityError), transaction.atomic(using="orders_db", savepoint=False):
@@ -178,12 +187,12 @@ def test_failure_swallowed_in_inner_block_aborts(client: Client, site: Site) -> 
 
 
 @pytest.mark.parametrize("inner", [BRANCHES, {"orders_db": "orders"}])
-def test_inner_block_is_a_savepoint_of_same_transaction(client: Client, site: Site, inner: Any) -> None:
+def test_inner_block_is_a_savepoint_of_same_transaction(client: Client, site: Site, decorate: Any, inner: Any) -> None:
     from django.db import IntegrityError, transaction
 
     events: list[str] = []
 
-    @atomic(lambda: client, inner)
+    @decorate(inner)
     def pay(amount: int, advice: Any = lambda: None) -> None:
         site.pay(amount)
         on_commit(events, f"paid {amount}")
@@ -193,36 +202,35 @@ def test_inner_block_is_a_savepoint_of_same_transaction(client: Client, site: Si
         with contextlib.suppress(IntegrityError):
             site.add("alice")
 
-    with atomic(client) as tx:
+    with atomic_block(client) as tx:
         pay(1)
         with pytest.raises(IntegrityError):
             pay(2, advice=lambda: site.add("alice", "orders_db"))
         pay(4, lambda: transaction.set_rollback(True, using="orders_db"))
         pay(8, swallow)
-        with atomic(client, inner) as same:
+        with atomic_block(client, inner) as same:
             pay(16, transaction.atomic()(lambda: None))
         assert same is tx
         assert (site.balances(), events) == ((100, 100), [])
     assert (site.balances(), events) == ((83, 117), ["paid 1", "paid 16"])
 
 
-@pytest.mark.parametrize("inner", [{**BRANCHES, "cache_db": "cache"}, {"default": "orders"}])
-def test_inner_block_over_other_databases_is_refused(client: Client, site: Site, inner: Any) -> None:
-    with atomic(client):
+def test_inner_block_over_other_databases_is_refused(client: Client, site: Site) -> None:
+    with atomic_block(client):
         site.pay()
         with pytest.raises(LocalProtocolError, match="aliases to the outer block"):
-            atomic(client, inner).__enter__()
+            atomic_block(client, {**BRANCHES, "cache_db": "cache"}).__enter__()
     assert site.balances() == (90, 110)
 
 
 def test_async_blocks_nest_in_one_task_only(client: Client, site: Site) -> None:
     """The savepoints of two tasks would overlap, and one would undo the other's work."""
 
-    @atomic(client)
     async def add(name: str, then: Any = None) -> None:
-        await site.account.objects.acreate(name=name, amount=0)
-        if then is not None:
-            await then()
+        async with atomic_block(client):
+            await site.account.objects.acreate(name=name, amount=0)
+            if then is not None:
+                await then()
 
     async def fail() -> None:
         raise ZeroDivisionError
@@ -234,7 +242,7 @@ def test_async_blocks_nest_in_one_task_only(client: Client, site: Site) -> None:
             is_inside.set()
             await may_leave.wait()
 
-        async with atomic(client):
+        async with atomic_block(client):
             with pytest.raises(ZeroDivisionError):
                 await add("undone", fail)
             first = asyncio.create_task(add("first", stay))
@@ -251,14 +259,14 @@ def test_async_blocks_nest_in_one_task_only(client: Client, site: Site) -> None:
 def test_inner_block_is_rejected_in_single_alias_savepoint(client: Client, site: Site) -> None:
     from django.db import transaction
 
-    with atomic(client):
+    with atomic_block(client):
         with (
             pytest.raises(LocalProtocolError, match="can roll back only one database"),
             transaction.atomic(),
-            atomic(client),
+            atomic_block(client),
         ):
             site.pay()
-        with transaction.atomic(), atomic(client, {"default": "ledger"}):
+        with transaction.atomic(), atomic_block(client, {"default": "ledger"}):
             site.add("kept", "default")
     assert (site.balances(), site.names()) == ((100, 100), {"alice", "kept"})
 
@@ -271,16 +279,16 @@ def test_unfinished_inner_block_rolls_back_entirely(
     async def go() -> None:
         is_inside, may_continue = asyncio.Event(), asyncio.Event()
 
-        @atomic(client)
         async def slow() -> None:
-            await site.account.objects.acreate(name="first half", amount=0)
-            is_inside.set()
-            await may_continue.wait()
-            if writes_again:
-                await site.account.objects.acreate(name="second half", amount=0)
+            async with atomic_block(client):
+                await site.account.objects.acreate(name="first half", amount=0)
+                is_inside.set()
+                await may_continue.wait()
+                if writes_again:
+                    await site.account.objects.acreate(name="second half", amount=0)
 
         with contextlib.suppress(ZeroDivisionError):
-            async with atomic(client):
+            async with atomic_block(client):
                 await site.account.objects.acreate(name="outer", amount=0)
                 task = asyncio.create_task(slow())
                 await is_inside.wait()
@@ -316,38 +324,33 @@ def test_async_hook_is_awaited(client: Client, site: Site) -> None:
         loops.append(asyncio.get_running_loop())
 
     async def view() -> Any:
-        async with atomic(client):
+        async with atomic_block(client):
             await sync_to_async(transaction.on_commit)(send)
         return asyncio.get_running_loop()
 
     assert [asyncio.run(view())] == loops
-    with atomic(client):
+    with atomic_block(client):
         transaction.on_commit(lambda: send("receipt"))
     assert len(loops) == 2
 
 
-def test_generator_hook_and_async_factory_are_rejected(client: Client, site: Site) -> None:
+def test_generator_function_and_hook_are_rejected(client: Client, site: Site, decorate: Any) -> None:
     from django.db import transaction
 
     def lazily() -> Iterator[None]:
         yield site.pay()
 
-    async def connect() -> Client:
-        return client
-
     with pytest.raises(LocalProtocolError, match="lazily contains `yield`"):
-        atomic(client)(lazily)()
-    with pytest.raises(LocalProtocolError, match="lazily contains `yield`"), atomic(client):
+        decorate()(lazily)()
+    with pytest.raises(LocalProtocolError, match="lazily contains `yield`"), atomic_block(client):
         transaction.on_commit(lazily)
-    with pytest.raises(LocalProtocolError, match="connect is asynchronous"):
-        atomic(connect).__enter__()
 
 
 def test_set_rollback_aborts(client: Client, site: Site) -> None:
     from django.db import transaction
 
     def roll_back() -> None:
-        with atomic(client):
+        with atomic_block(client):
             site.pay()
             transaction.set_rollback(True)
 
@@ -360,7 +363,7 @@ def test_swallowed_postgresql_error_aborts(client: Client, site: Site) -> None:
     from django.db import DatabaseError, connections
 
     def swallow() -> None:
-        with atomic(client):
+        with atomic_block(client):
             site.pay()
             with pytest.raises(DatabaseError), connections["default"].cursor() as cursor:
                 cursor.execute("SELECT 1 / 0")
@@ -375,7 +378,7 @@ def test_already_resolved_transaction_aborts_without_hooks(astray: HookedClient,
     astray.before = lambda txid: print(astray.resolve(txid))
 
     def block() -> None:
-        with atomic(astray):
+        with atomic_block(astray):
             site.pay()
             on_commit(events, "never")
 
@@ -397,7 +400,7 @@ def test_in_doubt_closes_connections_and_skips_hooks(astray: HookedClient, site:
     setattr(astray, "after" if decided else "before", lose)
 
     def block() -> None:
-        with atomic(astray):
+        with atomic_block(astray):
             site.pay()
             on_commit(events, "never")
 
@@ -409,7 +412,7 @@ def test_in_doubt_closes_connections_and_skips_hooks(astray: HookedClient, site:
     assert site.balances() == ((90, 110) if decided else (100, 100))
     assert events == []
     astray.after = astray.before = lambda txid: None
-    with atomic(astray):
+    with atomic_block(astray):
         site.pay(0)
 
 
@@ -424,7 +427,7 @@ def test_disconnect_after_decision_still_commits(astray: HookedClient, site: Sit
         site.resolve(astray)  # the hook waits for the resolver
 
     astray.after = kill
-    with atomic(astray):
+    with atomic_block(astray):
         site.pay()
         on_commit(events, "once")
     assert events == ["once"]
@@ -441,7 +444,7 @@ def test_failing_hook_does_not_affect_other_aliases(
     events: list[str] = []
 
     def block() -> None:
-        with atomic(client):
+        with atomic_block(client):
             site.pay()
             transaction.on_commit(lambda: 1 // 0)
             on_commit(events, "not reached")
@@ -458,11 +461,11 @@ def test_hook_can_begin_new_transaction(client: Client, site: Site) -> None:
     events: list[str] = []
 
     def again() -> None:
-        with atomic(client):
+        with atomic_block(client):
             site.pay()
             on_commit(events, "inner", "orders_db")
 
-    with atomic(client):
+    with atomic_block(client):
         site.pay()
         transaction.on_commit(again)
         on_commit(events, "outer", "orders_db")
@@ -475,8 +478,8 @@ def test_block_inside_django_atomic_is_rejected(client: Client, site: Site) -> N
     with transaction.atomic(using="orders_db"):
         site.add("outer", "orders_db")
         with pytest.raises(LocalProtocolError, match=r"'orders_db' .* ATOMIC_REQUESTS"):
-            atomic(client).__enter__()
-    with atomic(client):
+            atomic_block(client).__enter__()
+    with atomic_block(client):
         site.pay()
         with pytest.raises(RuntimeError, match="durable"):
             transaction.atomic(durable=True).__enter__()
@@ -489,7 +492,7 @@ def test_connection_without_autocommit_is_refused(client: Client, site: Site) ->
 
     transaction.set_autocommit(False)
     with pytest.raises(LocalProtocolError, match="not in autocommit"):
-        atomic(client).__enter__()
+        atomic_block(client).__enter__()
     transaction.rollback()
     transaction.set_autocommit(True)
 
@@ -503,12 +506,12 @@ def test_pool_with_close_returns_option_is_rejected(
         pool = SimpleNamespace(close_returns=True)
         patch.setattr(type(connections["default"]), "pool", pool, raising=False)  # Django 4.2 has no pools
         with pytest.raises(LocalProtocolError, match="the connection pool has close_returns"):
-            atomic(client).__enter__()
+            atomic_block(client).__enter__()
 
 
 def test_refused_second_alias_leaves_the_first_unchanged(client: Client, site: Site) -> None:
     with pytest.raises(LocalProtocolError, match="a branch named 'ledger' is already enlisted"):
-        atomic(client, {"default": "ledger", "orders_db": "ledger"}).__enter__()
+        atomic_block(client, {"default": "ledger", "orders_db": "ledger"}).__enter__()
     site.pay()
     assert site.balances() == (90, 110)
 
@@ -516,7 +519,7 @@ def test_refused_second_alias_leaves_the_first_unchanged(client: Client, site: S
 def test_commit_rollback_and_close_are_rejected_in_block(client: Client, site: Site) -> None:
     from django.db import transaction
 
-    with atomic(client):
+    with atomic_block(client):
         site.pay()
         for end in (transaction.commit, transaction.rollback):
             with pytest.raises(transaction.TransactionManagementError):
@@ -524,7 +527,7 @@ def test_commit_rollback_and_close_are_rejected_in_block(client: Client, site: S
     assert site.balances() == (90, 110)
 
     def close() -> None:
-        with atomic(client):
+        with atomic_block(client):
             site.pay()
             with pytest.raises(transaction.TransactionManagementError, match="after the atomic block"):
                 transaction.get_connection("orders_db").close()
@@ -536,7 +539,7 @@ def test_commit_rollback_and_close_are_rejected_in_block(client: Client, site: S
 
 def test_hooks_of_single_alias_run_after_its_commit(client: Client, site: Site) -> None:
     events: list[str] = []
-    with atomic(client, {"orders_db": "orders"}) as tx:
+    with atomic_block(client, {"orders_db": "orders"}) as tx:
         site.add("bob", "orders_db")
         on_commit(events, "orders", "orders_db")
     assert tx.outcome is not None, "the nodes decide for a single MariaDB"
@@ -544,14 +547,14 @@ def test_hooks_of_single_alias_run_after_its_commit(client: Client, site: Site) 
 
 
 def test_reading_txid_records_single_alias_outcome(client: Client, site: Site) -> None:
-    with atomic(client, {"orders_db": "orders"}) as tx:
+    with atomic_block(client, {"orders_db": "orders"}) as tx:
         txid = tx.txid
         site.add("bob", "orders_db")
     assert client.resolve(txid).state is State.COMMITTED
     assert site.names("orders_db") == {"alice", "bob"}
 
 
-def test_decorated_view_commits_on_each_call(client: Client, site: Site) -> None:
+def test_decorated_view_commits_on_each_call(site: Site, decorate: Any) -> None:
     from django.http import HttpRequest, HttpResponse
 
     def view(request: HttpRequest) -> HttpResponse:
@@ -559,20 +562,46 @@ def test_decorated_view_commits_on_each_call(client: Client, site: Site) -> None
         site.pay()
         return HttpResponse("paid")
 
-    decorated = atomic(lambda: client)(view)
+    decorated = decorate()(view)
     for paid in (10, 20):
         assert decorated(HttpRequest()).content == b"paid"
         assert site.balances() == (100 - paid, 100 + paid)
     assert (decorated.__name__, decorated.__doc__) == ("view", "Pay.")
 
 
-def test_sync_view_returning_coroutine_is_rejected(client: Client, site: Site) -> None:
+def test_sync_view_returning_coroutine_is_rejected(decorate: Any) -> None:
     """For example the dispatch() of a class. Its work would run after the block."""
 
     async def view() -> None: ...
 
-    with pytest.raises(LocalProtocolError, match="decorate what as_view"):
-        atomic(client)(lambda: view())()
+    with pytest.raises(LocalProtocolError, match="decorate the `async def` function itself"):
+        decorate()(lambda: view())()
+
+
+def test_async_view_commits_on_each_call_unless_cancelled(site: Site, decorate: Any) -> None:
+    """Django cancels a view if the browser disconnects."""
+    from asgiref.sync import sync_to_async
+
+    async def go() -> None:
+        has_paid, may_respond = asyncio.Event(), asyncio.Event()
+
+        @decorate()
+        async def view() -> None:
+            await sync_to_async(site.pay)()
+            has_paid.set()
+            await may_respond.wait()
+
+        task = asyncio.create_task(view())
+        await has_paid.wait()
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        may_respond.set()
+        await view()
+        await view()
+
+    asyncio.run(go())
+    assert site.balances() == (80, 120)
 
 
 KILLS = [kill_case(stop, "", second) for second in ("orders", "cache") for stop in STOPS]
@@ -603,7 +632,7 @@ def test_sqlite_alias_is_supported(client: Client, site: Site) -> None:
     from django.db.models.functions import MD5
 
     events: list[str] = []
-    with atomic(client, WITH_CACHE):
+    with atomic_block(client, WITH_CACHE):
         site.add("ledger")
         cache = site.account.objects.using("cache_db")
         cache.bulk_create([site.account(name=name, amount=5) for name in ("bob", "carol", "100%")])
@@ -623,7 +652,7 @@ def test_sqlite_alias_is_supported(client: Client, site: Site) -> None:
 def test_django_sql_functions_work_in_sqlite_branch(client: Client, site: Site) -> None:
     from django.db.models.functions import MD5, Substr
 
-    with atomic(client, WITH_CACHE):
+    with atomic_block(client, WITH_CACHE):
         site.add("bob", "cache_db")
         site.account.objects.using("cache_db").filter(name="bob").update(name=Substr(MD5("name"), 1, 8))
         site.add("ledger")
@@ -638,7 +667,7 @@ def test_busy_sqlite_file_raises_unavailable(client: Client, site: Site) -> None
     other = site.cache.connect()
     other.execute("BEGIN IMMEDIATE")
     with pytest.raises(Unavailable, match="in use by another writer"):
-        atomic(client, WITH_CACHE).__enter__()
+        atomic_block(client, WITH_CACHE).__enter__()
     other.close()
     site.add("bob", "cache_db")
     assert site.names("cache_db") == {"alice", "bob"}

@@ -87,7 +87,7 @@ class Entry(NamedTuple):
         aliases, blocks = {name: name for name in DATABASES[self.service]}, list[Block]()
 
         def block() -> Block:
-            blocks.append(Block(client, aliases, timeout=self.story.timeout, request=request))
+            blocks.append(Block(lambda: client, aliases, timeout=self.story.timeout, request=request))
             return blocks[-1]
 
         def execute(name: str, sql: str) -> None:
