@@ -20,7 +20,6 @@ import hmac
 import re
 import secrets
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -130,10 +129,6 @@ def add_revoked(directory: Path, credentials: Sequence[IssuedCredential]) -> Non
         raise ConfigError(f"{directory / REVOKED} is at its limit of {limits.ISSUED_MAX} lines; replace the authority")
     if not {*credentials} <= {*known} or not (directory / REVOKED).exists():
         write(directory, REVOKED, [*known, *credentials])
-        return
-    with suppress(OSError, ConfigError):  # a mounted Secret is read-only
-        if (directory / REVOKED).read_bytes() != "".join(f"{each}\n" for each in known).encode():
-            write(directory, REVOKED, known)  # release 0.8 ignores or refuses the other forms of a serial number
 
 
 def _parse_entry(line: str, name: str, place: str) -> IssuedCredential:

@@ -146,9 +146,9 @@ def test_ambiguous_or_incomplete_serial_number_is_rejected(ending: str, tmp_path
 
 
 @pytest.mark.parametrize("serial", ["ab" * 20, "serial=" + "AB" * 20])
-def test_resending_rewrites_serial_for_older_releases(serial: str, tmp_path: Path) -> None:
+def test_resending_keeps_serial_in_any_form(serial: str, tmp_path: Path) -> None:
     path = tmp_path / issued.REVOKED
     path.touch(0o600)
     path.write_text(f"client:shop 9999999999 {serial}\n")
     issued.add_revoked(tmp_path, issued.read(tmp_path, issued.REVOKED))
-    assert path.read_text() == f"client:shop 9999999999 {'AB' * 20}\n"
+    assert [str(each) for each in issued.read(tmp_path, issued.REVOKED)] == [f"client:shop 9999999999 {'AB' * 20}"]

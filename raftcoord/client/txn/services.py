@@ -56,8 +56,8 @@ class BlockClient(Protocol):
 def bind_decide(client: Any, original: object, requests: ClusterRequests) -> Decide:
     """Return the function that a transaction uses to propose its outcome.
 
-    It calls ``client.decide`` if that method is overridden, and ``requests.decide`` otherwise. Applications override
-    the method to intercept decisions, for example to test a crash.
+    It calls ``client.decide`` if that method is overridden, and ``requests.decide`` otherwise. Tests override
+    the method to inject a fault between the prepares and the second phase.
     """
 
     def decide(
