@@ -176,7 +176,7 @@ class AccountsFile:
         return self._read_value("SELECT amount FROM accounts WHERE key = ?", key, int, "the amount of account {!r}")
 
     def index_unnormalized_names(self, locked_keys: Iterable[str]) -> None:
-        """Index the account and fence names that an earlier release stored without NFC normalization."""
+        """Index the account and fence names that are stored without NFC normalization."""
         locked = set(locked_keys)
         self._db.create_function(
             "is_old", 1, lambda name: _is_unnormalized(name.decode(errors="replace")), deterministic=True
@@ -194,7 +194,7 @@ class AccountsFile:
     def stored_name(self, key: str) -> str:
         """Return the name under which the account ``key`` is stored.
 
-        New names are normalized to NFC. Names stored by an earlier release keep their original form. Two such accounts
+        New names are normalized to NFC. Stored names keep their form, so two stored accounts
         remain separate even if their names differ only in normalization.
         """
         if key.isascii():

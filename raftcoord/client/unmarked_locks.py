@@ -38,7 +38,7 @@ class _Lock(KeptLock, Protocol):
 
 
 class MarkSupport:
-    """Detects whether the cluster can mark locks. Until then, the client sends only what older nodes accept."""
+    """Detects whether the cluster can mark locks. Below that cluster version, the client sends no marks."""
 
     def __init__(self, ask: Callable[..., Awaitable[Any]]) -> None:
         self._ask = ask

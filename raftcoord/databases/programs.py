@@ -262,7 +262,7 @@ class HoldingSessions(NamedTuple):
     """
 
     locking: Mapping[Gid, int]
-    """The session that holds each branch's named lock. Branches prepared by older releases have no lock."""
+    """The session that holds each branch's named lock. A branch may have been prepared without one."""
     sessions: frozenset[int]
     """All other sessions that this user may see."""
     busy: frozenset[int]

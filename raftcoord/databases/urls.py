@@ -191,7 +191,7 @@ def quote_path(path: Path) -> str:
 def _split_file_url(url: str, directory: Path) -> tuple[str, str]:
     """Split a file URL into its base and its query string.
 
-    Releases up to 0.2.0 treated the query string as part of the file name. If a file with that full name exists, it
+    An existing file can have the query string as part of its name. If a file with that full name exists, it
     contains the user's data. The whole URL is then returned as the base.
     """
     base, _, query = url.partition("?")

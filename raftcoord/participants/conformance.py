@@ -335,7 +335,7 @@ class ParticipantConformance:
     # -- 10: the identity of the state ----------------------------------------------------------------------------
 
     def test_the_identity_stays_with_the_state(self, tmp_path: Path) -> None:
-        """Obligation 10: the identity is stored with the state. Older participants without one still work."""
+        """Obligation 10: the identity is stored with the state. A participant without one works too."""
         for subject in self._iter_participants_under_test(tmp_path):
             identity = subject.identity()
             if identity == "":

@@ -318,8 +318,8 @@ def upgrade(
 
     The whole journal is written first. One synced transaction then switches node.db to the journal. If the node crashes
     between these two steps, node.db still has its old format and its log, and the next start repeats the conversion.
-    Finally, a checkpoint writes the new format number to the header of node.db, because older releases check the header
-    first.
+    Finally, a checkpoint writes the new format number to the header of node.db, because a release that cannot read the
+    format checks the header first.
     """
     earlier = checked.journal
     if not isinstance(earlier, LegacyRaftState):

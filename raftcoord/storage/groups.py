@@ -4,7 +4,7 @@ A lookup or a page of a listing reads every group whose range includes its txid 
 arrive in order, so there are only one or two. But the txids of a payment file share one time and arrive in random
 order, so the group of each write would overlap all earlier ones.
 
-Such decisions get one row each. Releases up to 0.9 grouped them, and those groups are sorted into new ones when the
+Such decisions get one row each. A stored file can have them in groups, which are sorted into new ones when the
 node opens node.db or installs a snapshot.
 """
 

@@ -116,7 +116,7 @@ class IntegrityChecker:
     def read_versioned_field(self, name: str, epoch: int) -> Any:
         """Return the value of the meta row ``name``, after checking that it has the expected ``epoch``.
 
-        ``epoch`` comes from the 'state' row. It is 0 if no epoch was recorded, as in data from earlier releases. In
+        ``epoch`` comes from the 'state' row. It is 0 if that row has no epoch. In
         that case, any epoch is accepted, and the result is None if the row ``name`` does not exist.
         """
         if not epoch and not self._connection.execute("SELECT 1 FROM meta WHERE key = ?", (name,)).fetchall():

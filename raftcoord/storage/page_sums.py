@@ -5,7 +5,7 @@ moved pages are written to node.sums. If all pages of node.db match, the file is
 needs no examination (integrity.py). The comparison takes a second for ten million decisions, and the
 examination a minute.
 
-A mismatch does not prove damage. The power may have failed, or another program or an older release may have written to
+A mismatch does not prove damage. The power may have failed, or another program may have written to
 the file. Then the file is examined, and the checksums are created again. So node.sums only saves time: it is never a
 reason to refuse node.db, and errors while writing it are logged and ignored.
 

@@ -157,7 +157,7 @@ def read_identity(value: bytes) -> Identity:
 def state_row(state: NodeState) -> tuple[str, bytes, int]:
     flat = _flatten(state, STATE_FIELDS)
     epochs = flat.pop("epochs")
-    # Older releases do not know all of these rows.
+    # A row that was never written has no epoch.
     rows = {f"{name}_epoch": epochs[name] for name in _META_ROWS if epochs[name]}
     return _meta_row("state", {**flat, **rows})
 
@@ -198,7 +198,7 @@ def read_snapshot_head(value: bytes) -> SnapshotHead:
 def _flatten(value: NodeState | SnapshotHead, known: Mapping[str, TableField]) -> dict[str, Any]:
     flat = value._asdict()
     fields = flat.pop("fields")
-    # Defaults are omitted, because older releases may not know the field.
+    # Defaults are omitted, so that a field appears only at the cluster version that uses it.
     there = {name: fields[name] for name, field in known.items() if fields[name] != field.default}
     return {**flat, **{name: known[name].write(value) for name, value in there.items()}}
 

@@ -57,7 +57,7 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
     if config.tls is None:
         check_no_leftovers(path)
     beside, listed = path.parent / DATA, _read_list(path)
-    with suppress(OSError):  # release 0.3 wrote an absolute data_dir, and an edited file is not corrected
+    with suppress(OSError):  # an absolute data_dir is not corrected in a file that the user has edited
         is_moved = path.name == "cluster.yaml" and config.data_dir.name == DATA and not config.data_dir.exists()
         if is_moved and (starts_all or len(config.nodes) == 1) and has_ledger(beside):
             raise ConfigError(

@@ -236,7 +236,7 @@ class Authority:
         return issued.serial_id(held.serial_number) in revoked or is_renewal_due(held.not_valid_after_utc.timestamp())
 
     def _list_issued(self) -> list[IssuedCredential]:
-        """Return the ``issued`` list. If it is missing (earlier releases), scan the certificate files instead."""
+        """Return the ``issued`` list. If it is missing, scan the certificate files instead."""
         if (self._directory / issued.ISSUED).exists():
             return issued.read(self._directory, issued.ISSUED)
         found = map(_read_leaf_certificate, self._credential_files(".pem"))

@@ -1,4 +1,4 @@
-"""Fills ledgers whose txids are dated in different ways, and counts decoded rows. This also runs on release 0.9."""
+"""Fills ledgers whose txids are dated in different ways, and counts decoded rows."""
 
 from __future__ import annotations
 

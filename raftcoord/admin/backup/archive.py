@@ -78,7 +78,7 @@ def write(directory: Path, target: Path, *, rescue: bool = False) -> tuple[Manif
     require_node_data(directory)
     if files.predates_journal(directory):
         raise ConfigError(
-            f"the data in {directory} was written by an earlier release and must be converted before a backup: stop "
+            f"the data in {directory} has a format without a journal, and must be converted before a backup: stop "
             "all nodes, copy their data directories, start them with this release, and then make the backup"
         )
     owner = files.read_owner(directory)

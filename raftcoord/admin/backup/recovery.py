@@ -234,7 +234,7 @@ def _build_snapshot_head(
     gap = extend_range(
         before.fields["gap"], _lost_range_start_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms
     )
-    # Older versions cannot record lost outcomes. Raising it further would prevent a rollback to the previous release.
+    # Lower cluster versions cannot record lost outcomes. Raising it further is left to `raftcoord upgrade`.
     version = max(before.fields[ClusterVersion.name], CAUSES)
     fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: version}
     index = max(before.index + 1, max(until_ms, lost_range_end_ms(now_ms)) * _ENTRIES_PER_MS)

@@ -1,7 +1,7 @@
 """Finds the submits of a key whose creation time is not known, for `raftcoord txn why --key`.
 
 The end of an attempt's txid depends only on the key and the attempt's number (client/keys.py). The ledger has no index
-for it, so the search compares the txids of three bounded listings, which the nodes of earlier releases also have:
+for it, so the search compares the txids of three bounded listings:
 
     the open transactions       an order that is stuck, whatever its age
     the end of the Raft log     the latest decisions, whatever their creation time

@@ -200,7 +200,7 @@ def update_record(plan: dict[str, Any], status: dict[str, Any], stateful_set: di
     name = plan["name"]
     if record := request("GET", plan["founding"], kind="configmaps"):
         name = record["data"]["name"]
-    elif name != plan["release"] and request("GET", f"{plan['release']}-tls-node-0"):  # the names of 0.6.0
+    elif name != plan["release"] and request("GET", f"{plan['release']}-tls-node-0"):  # named after the release alone
         name = plan["release"]
     if name != plan["name"]:
         refuse(

@@ -101,7 +101,7 @@ resources: {{ toJson . }}
 {{- define "raftcoord.pod" -}}
 enableServiceLinks: false
 {{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
-{{- if not (hasKey .Values "nameOverride") }}{{/* --reuse-values keeps the defaults of 0.6.0, which lack the ids */}}
+{{- if not (hasKey .Values "nameOverride") }}{{/* --reuse-values can keep stored values that lack the ids */}}
 {{- range list "runAsUser" "runAsGroup" "fsGroup" }}{{ $_ := set $context . 10001 }}{{ end }}
 {{- end }}
 {{- range $key, $value := .Values.podSecurityContext }}
