@@ -1,4 +1,4 @@
-"""One process of a Django site, in this release or in 0.3.0. The argument is its settings as JSON.
+"""One process of a Django site, in this release or the previous one. The argument is its settings as JSON.
 
 Each line of input is a key, TENANT/KEY, or a number of sessions, and gets one line of output.
 """

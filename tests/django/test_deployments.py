@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import psycopg
 import pytest
 
 from raftcoord import testing
+from raftcoord._internal.env import wall_ms
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.pooler import SESSIONS, Pooler
 from tests.django.example import entry
-from tests.releases.commits import RELEASE_0_3
+from tests.releases.commits import PREVIOUS_RELEASE
 from tests.releases.sources import ROOT, unpack
 from tests.support.until import until
 
@@ -54,18 +55,29 @@ def running(source: Path, site: dict[str, Any]) -> Iterator[Callable[[object], A
 
 
 def test_response_stored_by_one_release_is_replayed_by_another(site: dict[str, Any], tmp_path: Path) -> None:
-    with running(unpack(RELEASE_0_3, tmp_path), site) as old, running(ROOT, site) as new:
+    with running(unpack(PREVIOUS_RELEASE, tmp_path), site) as old, running(ROOT, site) as new:
         for key, first, second in (("before", old, new), ("new", new, old), ("during", old, new)):
             assert (first(key), second(key)) == ([[201, False]], [[201, True]])
 
 
 def test_tenants_do_not_share_responses_across_releases(site: dict[str, Any], tmp_path: Path) -> None:
-    with running(unpack(RELEASE_0_3, tmp_path), site) as old, running(ROOT, site) as new:
+    with running(unpack(PREVIOUS_RELEASE, tmp_path), site) as old, running(ROOT, site) as new:
         for key, first, second in (("old", old, new), ("new", new, old)):
             assert (first(f"north/{key}"), second(f"south/{key}")) == ([[201, False]], [[422, False]])
-            random = f"north/{uuid4()}"
-            assert (first(random), second(random)) == ([[201, False]], [[201, True]])
-        assert (old("ann/partner"), new("bob/partner")) == ([[201, False]], [[422, False]])
+            assert second(f"north/{key}") == [[201, True]]
+
+
+def test_key_without_operation_is_not_replayed_to_another_tenant(tmp_path: Path) -> None:
+    """Such a row does not name its tenant, so it is replayed only if its key cannot be guessed."""
+    with closing(sqlite3.connect(path := tmp_path / "site.db")) as db, db:
+        db.executescript(Path(__file__).with_name("tenant-keys-without-operation.sql").read_text())
+        db.execute("UPDATE rc_keys SET at_ms = :now, due_ms = :now + due_ms - at_ms", {"now": wall_ms()})
+    with testing.cluster({"default": f"sqlite:///{path}"}) as cluster:
+        database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path)}
+        options = {"CONFIG": str(cluster.config.path), "WORKER": False}
+        with running(ROOT, {"DATABASES": {"default": database}, "RAFTCOORD": options}) as send:
+            assert send("south/old") == send("bob/partner") == [[422, False]]
+            assert send("north/7b0c1c0e-5a3e-4d55-9c1f-2f6d0a8b9e41") == [[201, True]]
 
 
 def test_steps_do_not_wait_for_full_pool(site: dict[str, Any], postgresql: DatabaseServer) -> None:

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
-from tests.operations.hosts import HOSTS, Hosts, age, with_shop
+from tests.operations.hosts import HOSTS, Hosts, age
 from tests.operations.operator import Operator
-from tests.releases.commits import RELEASE_0_4
-from tests.releases.sources import unpack
 from tests.support.until import until
 
 pytestmark = [pytest.mark.slow("it repairs a cluster of real processes"), pytest.mark.xdist_group("grown")]
@@ -55,6 +52,16 @@ def all_expired(hosts: Hosts, operator: Operator, host: str) -> str:
     return ""
 
 
+def all_expired_without_member_files(hosts: Hosts, operator: Operator, host: str) -> str:
+    """Only node.db lists the members."""
+    error = all_expired(hosts, operator, host)
+    paths = [path for each in HOSTS for path in (hosts.root / each).rglob("*.members")]
+    assert paths
+    for path in paths:
+        path.unlink()
+    return error
+
+
 def only_survivor(hosts: Hosts, operator: Operator, host: str) -> str:
     for each in HOSTS:
         if each != host:
@@ -90,7 +97,10 @@ MISHAPS = IN_EVERY_RUN + [
     for host in ("host1", "host2")
     if (mishap, host) not in IN_EVERY_RUN
 ]
-MISHAPS.append(pytest.param(authority_lost, "host1", marks=pytest.mark.nightly))
+MISHAPS += [
+    pytest.param(mishap, "host1", marks=pytest.mark.nightly)
+    for mishap in (authority_lost, all_expired_without_member_files)
+]
 
 
 def repair(hosts: Hosts, mishap: Mishap, host: str) -> None:
@@ -109,18 +119,3 @@ def repair(hosts: Hosts, mishap: Mishap, host: str) -> None:
 @pytest.mark.parametrize(("mishap", "host"), MISHAPS)
 def test_following_advice_repairs_cluster(grown: Hosts, mishap: Mishap, host: str) -> None:
     repair(grown, mishap, host)
-
-
-@pytest.mark.nightly
-def test_expired_0_4_cluster_works_after_upgrade(tmp_path: Path) -> None:
-    release = unpack(RELEASE_0_4, tmp_path, "cli")
-    with with_shop(tmp_path / "hosts", PYTHONPATH=f"{release}:{release}/cli") as hosts:
-        hosts.start_local_node().succeed()
-        hosts.grow()
-        hosts.buy()
-        for host in HOSTS:  # a node that has run for a year has written its members to node.db
-            hosts.start(host, "raftcoord down", hosts.directory(host)).succeed()
-            hosts.start(host, f"raftcoord node start n{host[-1]}", hosts.directory(host)).succeed()
-        assert not list(hosts.root.rglob("*.members"))
-        del hosts.variables["PYTHONPATH"]
-        repair(hosts, all_expired, "host1")
