@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import sqlite3
 import subprocess
 import sys
@@ -21,7 +20,8 @@ from raftcoord.databases.fences import ensure_table
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from tests.support.paths import ROOT, program_environment
+from tests.support.pages import block
+from tests.support.paths import program_environment
 from tests.support.until import until
 
 KEYS = [f"order-{number}" for number in range(2_000)]
@@ -197,8 +197,7 @@ def test_moved_lock_works_after_its_fence_is_deleted(running: list[Path], tmp_pa
             pass
         with pytest.raises(LockLost):
             write(after)
-        (statement,) = re.findall(r"`(DELETE [^`]*)`", (ROOT / "docs" / "operations" / "clusters.md").read_text())
-        orders.executescript(statement)
+        orders.executescript(block("sql delete fences"))
         write(after)
 
 

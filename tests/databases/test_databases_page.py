@@ -16,10 +16,8 @@ from raftcoord.databases.postgresql import checks
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
 from tests.databases.connections import ASYNC, SYNC
-from tests.support.pages import block
-from tests.support.paths import ROOT
+from tests.support.pages import MANUAL, block, table_rows
 
-PAGE = (ROOT / "docs" / "reference" / "databases.md").read_text()
 YES = {True: "yes", False: "no"}
 
 
@@ -65,13 +63,7 @@ def test_documented_transfer_commits(
 
 
 def test_every_driver_is_documented_and_tested() -> None:
-    table = (
-        (ROOT / "docs" / "reference" / "drivers.md").read_text().partition("\n## Drivers\n")[2].partition("\n## ")[0]
-    )
-    rows = [
-        [cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines() if line.startswith("|")
-    ][2:]
-    told = {row[0]: tuple(row[2:4]) for row in rows}
+    told = {row[0]: tuple(row[2:4]) for row in table_rows("driver", "database")}
     drivers = [driver for database in registry.DATABASES for driver in database.drivers]
     known = {
         name: (
@@ -93,5 +85,4 @@ def test_reference_lists_fixed_postgresql_releases() -> None:
     for _, releases in checks._KNOWN_BUGS:
         for major, minor in releases.items():
             fixed[major] = max(minor, fixed.get(major, 0))
-    table = PAGE.partition("## Supported versions")[2].partition("\n## ")[0]
-    assert not [f"{major}.{minor}" for major, minor in fixed.items() if f"{major}.{minor}" not in table]
+    assert not [f"{major}.{minor}" for major, minor in fixed.items() if f"{major}.{minor}" not in MANUAL]

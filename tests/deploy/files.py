@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Final
 
+from tests.support.pages import sections, table_rows
 from tests.support.paths import ROOT
 
 DEPLOY: Final = ROOT / "docs" / "deploy"
@@ -26,11 +27,11 @@ IMAGE_ENVIRONMENT: Final = dict(each.split("=", 1) for each in _instruction("ENV
 
 
 def documented_commands(heading: str) -> list[str]:
-    """Return the shell commands under ``heading`` in the deployment pages."""
-    names = ("reference/setups.md", "operations/deploy.md", "operations/containers.md")
-    pages = [(ROOT / "docs" / name).read_text() for name in names]
-    section = "".join(page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0] for page in pages)
-    return "".join(re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)).splitlines()
+    """Return the commands of the shell blocks without a label, in all sections that have this heading."""
+    text = "".join(sections(heading))
+    commands = "".join(re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)).splitlines()
+    assert commands, heading
+    return commands
 
 
 def unit_settings(unit: Path, name: str) -> list[str]:
@@ -39,6 +40,5 @@ def unit_settings(unit: Path, name: str) -> list[str]:
 
 
 def documented_task(task: str) -> list[str]:
-    """Return the commands in a row of the table in containers.md."""
-    (row,) = re.findall(rf"^\| {task} \|.*", (ROOT / "docs" / "operations" / "containers.md").read_text(), re.MULTILINE)
-    return re.findall("`(.*?)`", row)
+    """Return the commands in a row of the table of Helm's tasks."""
+    return re.findall("`(.*?)`", dict(table_rows("task", "commands"))[task])

@@ -16,6 +16,7 @@ from raftcoord.processes.ports import find_free_ports
 from tests.deploy.application import Application, http_status, readable_keys
 from tests.deploy.files import DEPLOY, ENTRYPOINT, HEALTH_CHECK, IMAGE_ENVIRONMENT
 from tests.deploy.sandbox import Mount, Sandbox, Site, output_of, skip_without
+from tests.support.pages import section
 from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
@@ -127,8 +128,7 @@ def test_compose_stack_recovers_crashed_order(compose: Compose, site: Site, appl
 
 
 def test_lost_volumes_are_restored_by_the_manual(compose: Compose, site: Site, application: Application) -> None:
-    page = (DEPLOY.parent / "operations" / "backup.md").read_text().partition("### With Compose")[2]
-    commands = re.findall(r"^docker compose .*", page.partition("\n## ")[0], re.MULTILINE)
+    commands = re.findall(r"^docker compose .*", section("With Compose"), re.MULTILINE)
     assert len(commands) == 5
     assert "".join(f"#   {each}\n" for each in commands) in (DEPLOY / "compose" / "compose.yaml").read_text()
     application.migrate(compose.running["web"], "Compose")

@@ -75,7 +75,7 @@ def test_systemd_deployment_recovers_crashed_order(site: Site, application: Appl
     application.write_secrets(site.directory, RAFTCOORD_URL="raftcoord://n1", **variables)
     config = CLUSTER.replace("ADDRESS", site.address("n1")).replace("SERVER", server)
     (site.directory / "cluster.yaml").write_text(config)
-    commands = [*block("sh host1 host2 host3").splitlines(), *documented_commands("systemd")]
+    commands = [*block("sh host1 host2 host3", "useradd").splitlines(), *documented_commands("systemd")]
     installs = "\n".join(line for line in commands if line.startswith("install "))
     installs = re.sub(r"(?<=-o )\w+", lambda found: str(users[found[0]]), installs)
     installs = re.sub(r" (?=client\.|node\.|revoked|tokens)", " certs/", installs)

@@ -1,4 +1,4 @@
-"""The reference lists exactly the differences that the differential tests accept."""
+"""The manual lists the silent differences that the differential tests accept, and none that they do not know."""
 
 from __future__ import annotations
 
@@ -7,7 +7,37 @@ import re
 from importlib import import_module
 from pathlib import Path
 
-from tests.support.paths import ROOT
+from tests.support.pages import MANUAL, table_rows
+
+NOT_SILENT = {
+    # The call is refused, and the error names the remedy.
+    "Unfinished result",
+    "SET TRANSACTION",
+    "Read-only transaction",
+    "Not preparable",
+    "Implicit commit",
+    "Swallowed error",
+    "RESET ALL",
+    "DEALLOCATE ALL",
+    "begin() in a decorated view",
+    "Django: a rollback without an exception",
+    "Django: closing the connection",
+    "Django: a nested block on another database",
+    "Django: SQLite cursors outside their block",
+    "SQLite: unsupported features",
+    "SQLite: rows that cannot be prepared",
+    # The program reads and stores the same data.
+    "Timeouts",
+    "An earlier serialization failure",
+    "Flask: a failed commit",
+    "Django: a failing on_commit hook",
+    "Django: execute wrappers",
+    "SQLAlchemy: two-phase events",
+    "pg8000's class for a failed commit",
+    "SQLite: raftcoord's statements and tables",
+    "SQLite: the wrapper",
+}
+"""The differences that need no row. Every other one can change a result without an error."""
 
 
 def declares_listed(path: Path) -> bool:
@@ -15,8 +45,14 @@ def declares_listed(path: Path) -> bool:
     return any(getattr(target, "id", "") == "LISTED" for targets in assigned for target in targets)
 
 
-def test_page_lists_every_accepted_difference() -> None:
+def list_accepted() -> set[str]:
     names = [path.stem for path in Path(__file__).parent.glob("*.py") if declares_listed(path)]
-    accepted = {title for name in names for title in import_module(f"{__package__}.{name}").LISTED.values()}
-    page = (ROOT / "docs/reference/differences.md").read_text()
-    assert set(re.findall(r"^\| \*\*(.+?)\*\* \|", page, re.MULTILINE)) == accepted
+    return {title for name in names for title in import_module(f"{__package__}.{name}").LISTED.values()}
+
+
+def test_manual_lists_every_silent_difference() -> None:
+    assert list_accepted() - NOT_SILENT <= set(re.findall(r"^\| \*\*(.+?)\*\* \|", MANUAL, re.MULTILINE))
+
+
+def test_every_listed_difference_is_accepted() -> None:
+    assert {title.strip("*") for title, *_ in table_rows("difference")} | NOT_SILENT <= list_accepted()

@@ -26,19 +26,18 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.deploy.sandbox import skip_without
 from tests.networks.empty_hosts import EmptyHosts
 from tests.networks.machines import Machines, skip_without_machines
-from tests.operations.manual import section
+from tests.support.pages import section
 from tests.support.until import until
 
-PAGE = "deploy-participants.md"
 HOSTS = ("host1", "host2", "host3", "host4", "host5")
 ACCOUNTS = ("alice", "bob")
 AS_CALLER = "RAFTCOORD_URL=raftcoord://host1,host2,host3 RAFTCOORD_CREDENTIALS=certs/client.payments.pem"
 _SELF_SIGNED = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=db -keyout server.key -out server.crt"
 
 
-def steps(page: str, heading: str) -> dict[int, str]:
+def steps(heading: str) -> dict[int, str]:
     """Return the steps of a section's list, keyed by number."""
-    found = re.findall(r"^(\d+)\. (.*?)(?=^\S|\Z)", section(page, heading), re.M | re.S)
+    found = re.findall(r"^(\d+)\. (.*?)(?=^\S|\Z)", section(heading, having=r"^1\. "), re.M | re.S)
     return {int(number): text for number, text in found}
 
 
@@ -58,8 +57,8 @@ class Reader:
         self._server = server
 
     def follow(self, heading: str) -> str:
-        """Follow a section of the deployment page."""
-        return self.type(section(PAGE, heading))
+        """Follow the section that has this heading, and blocks that name their hosts."""
+        return self.type(section(heading, having=r"```sh \w"))
 
     def type(self, text: str, on: list[str] | None = None) -> str:
         """Run the blocks of a text. With ``on``, run only the hosts' blocks, and on all of those hosts at once."""
@@ -95,7 +94,7 @@ class Reader:
     def deploy(self, directory: str = r"\g<0>") -> None:
         """Install the cluster and its participants. ``directory`` replaces that of the nodes' environment."""
         self.follow("Create the certificates")
-        assert "leader" in self.type(re.sub(r"/opt/raftcoord-[\w.]+", directory, section(PAGE, "Start the nodes")))
+        assert "leader" in self.type(re.sub(r"/opt/raftcoord-[\w.]+", directory, section("Start the nodes")))
         self.follow("Start the participants")
         assert "COMMITTED" in self.follow("Submit a transaction")
         assert self.balances() == [700, 1300]

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.networks.deployment import AS_CALLER, Reader, empty_deployment
-from tests.operations.manual import section
-from tests.support.pages import block
+from tests.support.pages import block, section
 from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
@@ -70,7 +69,7 @@ def rename_bob(reader: Reader) -> None:
         )
     reader.run("admin", "sed -i s/bob/robert/ pay.py")
     until(lambda: "bob" not in reader.hosts.run("admin", "raftcoord txn ls --state open"), "bob has finished")
-    reader.type(section("change-participants.md", "Retire a participant"))
+    reader.type(section("Retire a participant"))
 
 
 def test_participants_are_deployed_changed_and_retired(reader: Reader) -> None:

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.networks.deployment import ACCOUNTS, AS_CALLER, HOSTS, PAGE, Reader, empty_deployment, replaced, steps
+from tests.networks.deployment import ACCOUNTS, AS_CALLER, HOSTS, Reader, empty_deployment, replaced, steps
 from tests.networks.payer import add_request
-from tests.operations.manual import section
 from tests.releases import sources
 from tests.releases.commits import PREVIOUS_RELEASE
+from tests.support.pages import section
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -76,17 +76,17 @@ def lose_disk(reader: Reader) -> None:
     with without_failed_payments(reader):
         erase_disks(reader, ["host2"])
         reader.run("host2", "boot")
-        reader.type(section("repair.md", "Replace a disk"))
+        reader.type(section("Replace a disk"))
 
 
 def lose_host(reader: Reader) -> None:
-    step = steps("repair.md", "Replace a host")
+    step = steps("Replace a host")
     with without_failed_payments(reader):
         reader.hosts.replace("host1")
         reader.type(step[2])
-        reader.type(section(PAGE, "Start the nodes"), on=["host1"])
+        reader.type(section("Start the nodes"), on=["host1"])
         reader.type(step[4])
-        reader.type(section(PAGE, "Start the participants"), on=["host1"])
+        reader.type(section("Start the participants"), on=["host1"])
 
 
 def for_host(text: str, example: str, host: str) -> str:
@@ -97,18 +97,18 @@ def grow_to_five(reader: Reader) -> None:
     config = reader.hosts.home("admin") / "cluster.yaml"
     with without_failed_payments(reader):
         for host in HOSTS[3:]:
-            step = {number: for_host(text, "host4", host) for number, text in steps("repair.md", "Add a node").items()}
+            step = {number: for_host(text, "host4", host) for number, text in steps("Add a node").items()}
             [line] = re.findall(r"`(- \{.*?)`", step[1])
             config.write_text(config.read_text().replace("tls:", f"  {line}\ntls:"))
             reader.type(step[2])
-            reader.type(section(PAGE, "Start the nodes"), on=[host])
+            reader.type(section("Start the nodes"), on=[host])
             reader.type(step[4].replace("host1 host2 host3", " ".join(reader.members)))
             reader.type(step[5], on=reader.members)
             reader.members.append(host)
 
 
 def renew(reader: Reader) -> None:
-    step = steps("repair.md", "Renew the certificates")
+    step = steps("Renew the certificates")
     before = {path: path.read_bytes() for path in reader.hosts.directory.glob("host*/etc/raftcoord/*/*.pem")}
     assert len(before) == len(reader.members) + 4
     with without_failed_payments(reader):
@@ -119,7 +119,7 @@ def renew(reader: Reader) -> None:
 
 
 def upgrade(reader: Reader) -> None:
-    step = steps("upgrade.md", "Upgrade a cluster")
+    step = steps("Upgrade a cluster")
     with without_failed_payments(reader):
         for host in reader.members:
             reader.hosts.check_out(host, ROOT)
@@ -162,7 +162,7 @@ def lose_ledger(reader: Reader, lost: list[str]) -> Payments:
 
 def rebuild_ledger(reader: Reader, first: str, number: int, arguments: str = "") -> None:
     """Follow the procedure with step ``number``, which either recovers or restores, on the host ``first``."""
-    step = steps("repair.md", "Recover or restore the ledger")
+    step = steps("Recover or restore the ledger")
     others = [host for host in reader.members if host != first]
     reader.type(step[1], on=reader.members)
     check_nodes, check_backup = step[2].split("Find the newest backup")
@@ -172,7 +172,7 @@ def rebuild_ledger(reader: Reader, first: str, number: int, arguments: str = "")
     reader.type(step[6], on=others)
     reader.type(step[7].replace("n2 n3", " ".join(f"n{host[-1]}" for host in others)))
     audit = reader.type(step[8].replace("'\n", "' || true\n"))
-    [record] = re.findall(r"`(raftcoord txn record .*?)`", section("repair.md", "Transactions without a decision"))
+    [record] = re.findall(r"`(raftcoord txn record .*?)`", section("Transactions without a decision"))
     for txid in set(reader.query(PREPARED)):
         if txid in audit and txid in reader.query(COMMITTED):
             reader.run("admin", record.replace("TXID", txid))
@@ -185,7 +185,7 @@ def pay_backlog(reader: Reader) -> None:
     names = {"```sh": "```sh admin"}
     for example, name in zip("ab", ACCOUNTS, strict=True):
         names[f'bank-{example}="$BANK_{example.upper()}_URL"'] = f"{name}=postgresql://{name}:PASSWORD@db/{name}"
-    reader.type(replaced(section("lost-keys.md", "Finish the requests"), names))
+    reader.type(replaced(section("Finish the requests"), names))
 
 
 def lose_most_disks(reader: Reader) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.pages import block
 from tests.support.until import async_until
 
 pytest.importorskip("uvicorn")
@@ -110,13 +111,12 @@ async def test_branches_is_synonym_of_payloads() -> None:
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="NOT TESTED: curl is missing")
 async def test_curl_examples_run_as_written(tmp_path: Path) -> None:
-    page = await asyncio.to_thread((Path(__file__).parents[2] / "docs/reference/http.md").read_text, "utf-8")
-    read, submit, watch = (each for each in re.findall(r"(?s)```sh[^\n]*\n(.*?)```", page) if "curl" in each)
+    read, submit, watch = map(block, ("sh read over http", "sh submit with a key", "sh watch outcomes"))
     env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "no_proxy": "*"}
     async with served_over_http() as world, asyncio.timeout(PATIENCE_S):
 
-        async def paste(block: str) -> asyncio.subprocess.Process:
-            script = block.replace("localhost:7601", f"127.0.0.1:{world.port.port}")
+        async def paste(commands: str) -> asyncio.subprocess.Process:
+            script = commands.replace("localhost:7601", f"127.0.0.1:{world.port.port}")
             return await asyncio.create_subprocess_shell(script, stdout=asyncio.subprocess.PIPE, env=env, cwd=tmp_path)
 
         world.served.clock.ms = TxId.new().ms + PATIENCE_S * 1000  # frozen, and the txid must not be ahead of it

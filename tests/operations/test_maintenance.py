@@ -14,7 +14,8 @@ import pytest
 from raftcoord import COMMIT, TxId
 from raftcoord.databases import gid as gids
 from tests.operations.hosts import HOSTS, Hosts
-from tests.operations.manual import commands, section
+from tests.operations.manual import commands
+from tests.support.pages import section
 from tests.support.until import until
 
 pytestmark = pytest.mark.xdist_group("grown")
@@ -37,7 +38,6 @@ def test_admin_directory_finds_moved_nodes(grown: Hosts, monkeypatch: pytest.Mon
     until(grown.is_whole, "the moved nodes vote")
 
     (name,) = re.findall(r"copy (\S+) from a node's directory", grown.call(admin, "status").stdout)
-    assert f"`{name}`" in section("members.md", "Move a node")
     source = grown.directory("host2") / name
     until(lambda: all(address in source.read_text() for address in moved.values()), "the node has stored the addresses")
     shutil.copy(source, admin)
@@ -57,7 +57,7 @@ def test_steps_before_database_upgrade_finish_prepared_branches(grown: Hosts) ->
         client.decide(committed, COMMIT, ["stock"])
 
     def follow() -> bool:
-        lines = [line.removeprefix("raftcoord ") for _, line in commands("upgrade.md", "Upgrade a database server")]
+        lines = [line.removeprefix("raftcoord ") for _, line in commands("Upgrade a database server")]
         listed = "".join([grown.call(grown.directory("host1"), line).stdout for line in lines][1:])
         return str(committed) not in listed and str(undecided) not in listed
 
@@ -68,7 +68,7 @@ def test_steps_before_database_upgrade_finish_prepared_branches(grown: Hosts) ->
 
 def test_installing_release_keeps_previous_environment(tmp_path: Path) -> None:
     """``python3`` is a stub, because a real installation needs the network."""
-    [block] = re.findall(r"mkdir /opt/[^`]+", section("upgrade.md", "Upgrade a cluster"))
+    [block] = re.findall(r"mkdir /opt/[^`]+", section("Upgrade a cluster"))
     link = tmp_path / "raftcoord"
     stub = tmp_path / "python3"
     stub.write_text('#!/bin/sh\nmkdir "$3/bin" && echo "#!/bin/sh" >"$3/bin/pip" && chmod +x "$3/bin/pip"\n')

@@ -35,8 +35,8 @@ class Reader:
         self.buyers = Buyers(self.webs["host1"][1], 1, 0.2)
         self._inviter: Started | None = None
 
-    def follow(self, page: str, heading: str, **replacements: str) -> None:
-        for place, line in commands(page, heading):
+    def follow(self, heading: str, **replacements: str) -> None:
+        for place, line in commands(heading):
             for old, new in replacements.items():
                 line = re.sub(old, new, line)
             print(f"{place}$ {line}")
@@ -108,9 +108,9 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
         with closing(reader.buyers):
             reader.buyers.wait_for(4)
             for heading in ("Add two nodes", "Connect the application", "Replace the local node"):
-                reader.follow("grow.md", heading)
+                reader.follow(heading)
             reader.done("grow")
-            reader.follow("run.md", "Where to run commands", **INVITED)
+            reader.follow("Where to run commands", **INVITED)
             check_metrics(hosts)
 
             reader.drain("host1")
@@ -122,18 +122,18 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
             commits = hosts.commits()
             reader.drain("host1")  # a killed worker's mail would wait for its lease
             reader.destroy("host1")
-            reader.follow("repair.md", "Replace an invited host")
+            reader.follow("Replace an invited host")
             reader.done("replace host1")
             assert not re.search(r"\bn[14]\b", hosts.call(hosts.directory("host2"), "status").stdout)
 
             age(hosts.directory("host2") / "certs/node.n2.pem", reader.admin / "certs", 10)
             until(lambda: "invite n2 --renew" in hosts.call(reader.admin, "status").stdout, "status warns")
             for heading in ("Renew certificates", "Set up", "Revoke credentials"):
-                reader.follow("security.md", heading)
+                reader.follow(heading)
             until(lambda: "expire" not in hosts.call(reader.admin, "status").stdout, "the node has reloaded")
             reader.done("renew and revoke")
 
-            reader.follow("backup.md", "Back up", **INVITED)
+            reader.follow("Back up", **INVITED)
             ledger = shutil.copy(hosts.directory("host2") / "ledger", tmp_path)
             reader.done("back up")
             hosts.orders += reader.buyers.finish()
@@ -142,11 +142,11 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
         for host in HOSTS:
             reader.destroy(host)
         shutil.copy(ledger, tmp_path / "host1")
-        reader.follow("repair.md", "Restore invited nodes", **{" -y": " -y --ahead 0"})
+        reader.follow("Restore invited nodes", **{" -y": " -y --ahead 0"})
         reader.restart_web("host2")
         with closing(Buyers(reader.webs["host2"][1], 1, 0.2)) as reader.buyers:
             for heading in ("Add two nodes", "Replace the local node"):
-                reader.follow("grow.md", heading, **{"^mv .*": "", "raftcoord-data": "~/raftcoord-admin"})
+                reader.follow(heading, **{"^mv .*": "", "raftcoord-data": "~/raftcoord-admin"})
             reader.done("restore")
             hosts.orders += reader.buyers.finish()
         hosts.check_books()

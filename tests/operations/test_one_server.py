@@ -100,7 +100,7 @@ def test_advice_after_rollback_to_snapshot_keeps_committed_orders(shop: Shop) ->
     assert raftcoord("txn", "resolve", str(orders[2]), *elsewhere).code == 2
 
     with chdir(shop.root):
-        lines = [line for _, line in commands("backup.md", "Nodes that were restored from snapshots")]
+        lines = [line for _, line in commands("Nodes that were restored from snapshots")]
         down, recovered, up = (raftcoord(*line.replace("--ahead 5", "--ahead 0").split()[1:]) for line in lines)
     assert (down.code, recovered.code, up.code, "snapshot" in recovered.stderr) == (0, 0, 0, True)
     orders.append(shop.order())
@@ -112,7 +112,7 @@ def test_advice_after_rollback_to_snapshot_keeps_committed_orders(shop: Shop) ->
 def test_pasted_removal_of_local_node_keeps_only_ledger(shop: Shop) -> None:
     """An interactive shell continues after an error, here after the refusal to remove the only member."""
     txid = shop.order()
-    (_, block), *_ = blocks("grow.md", "Replace the local node")
+    (_, block), *_ = blocks("Replace the local node")
     variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(shop.root)}
     block = block.replace("node invite", "node invite --minutes 0.01").replace("host1", "127.0.0.1")
     subprocess.run(["bash", "-c", block], cwd=shop.root, env=os.environ | variables, check=False, timeout=120)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.admin.doctor.wallets import read_rows
-from tests.operations.manual import section
+from tests.support.pages import section
 from tests.support.paths import ROOT, program_environment
 
 PAY_AND_CRASH = """
@@ -40,7 +40,7 @@ def test_backup_and_restore_after_sigkill(tmp_path: Path) -> None:
         assert subprocess.run(command, cwd=ROOT, env=program_environment(), check=False).returncode == -signal.SIGKILL
         assert (tmp_path / "bob.db-wal").stat().st_size
 
-    back_up, restore = re.findall(r"```sh\n(.*?)```", section("backup.md", "SQLite participants"), re.S)
+    back_up, restore = re.findall(r"```sh\n(.*?)```", section("SQLite participants"), re.S)
     pay_and_crash("saved")
     subprocess.run(["sh", "-ec", back_up], cwd=tmp_path, check=True, umask=0o022)
     pay_and_crash("lost")

@@ -1,9 +1,8 @@
-"""The examples in docs/reference/outbox.md run."""
+"""The manual's examples of `put` and of a custom target run."""
 
 from __future__ import annotations
 
 import json
-import re
 import sqlite3
 import threading
 from contextlib import closing
@@ -18,11 +17,12 @@ from raftcoord.outbox import put
 from raftcoord.outbox.messages import read_backlog
 from tests.outbox.programs import made
 from tests.outbox.targets import speaking
-from tests.support.paths import ROOT
+from tests.support.pages import block
 from tests.support.until import until
 
-PAGE = (ROOT / "docs" / "reference" / "outbox.md").read_text()
-PLAIN, SEVERAL, PRINTER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
+PLAIN = block("python outbox put")
+SEVERAL = block("python outbox in a transaction")
+PRINTER = block("python outbox printer")
 TABLES = "CREATE TABLE accounts (name TEXT, amount INTEGER); CREATE TABLE orders (customer TEXT);"
 
 

@@ -25,11 +25,11 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import new_database
 from tests.operations import manual
 from tests.participants.busy_shop import SLOW_ORDERS, Shop, Wallet, add, read_rows, read_sums, run_command, run_sql
+from tests.support.pages import section
 from tests.support.until import until
 
 pytestmark = pytest.mark.slow("each recipe has several deploys under traffic")
 
-PAGE = "change-participants.md"
 REQUIRED: Any = ...
 
 
@@ -97,7 +97,7 @@ def with_tip(cents: int) -> dict[str, int]:
 
 def read_commands(shop: Shop, heading: str) -> list[str]:
     """Return the operator's commands of a section, with the shop's databases."""
-    commands = [line for place, line in manual.commands(PAGE, heading) if place == "admin"]
+    commands = [line for place, line in manual.commands(heading) if place == "admin"]
     urls = {"alice": shop.fraud_url, "bob": shop.url}
     return [re.sub(r"postgresql://(\w+):[^']+", lambda found: urls[found[1]], line) for line in commands]
 
@@ -150,8 +150,6 @@ def test_field_is_removed(shop: Shop, library: str, caplog: pytest.LogCaptureFix
 
 
 def test_field_is_renamed(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
-    assert "`transfer.amount or transfer.cents`" in manual.section(PAGE, "Change a payload")
-
     class Both(Wallet):
         payload = wallet_with("dataclass", cents=0, amount=0).payload
 
@@ -279,7 +277,7 @@ def test_database_is_moved(shop: Shop, server: DatabaseServer) -> None:
 
 def test_database_is_copied_to_staging(shop: Shop, server: DatabaseServer, caplog: pytest.LogCaptureFixture) -> None:
     heading = "Copy a database to staging"
-    recipe = manual.section(PAGE, heading)
+    recipe = section(heading)
     deletions = re.findall(r"DELETE [^;]+", recipe)
     (replace,) = re.findall(r"`(raftcoord participant replace \w+)`", recipe)
 

@@ -18,7 +18,6 @@ import pytest
 from raftcoord import Client, Outcome, testing
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.operations.manual import section
 from tests.participants.transfers import query
 from tests.support.pages import block
 from tests.support.paths import program_environment
@@ -77,17 +76,18 @@ def read_balances(urls: dict[str, str]) -> list[list[int]]:
     return [query(url, BALANCES) for url in urls.values()]
 
 
+def apply_diff(program: str, diff: str) -> str:
+    """Remove each line that has a minus, and put the added lines that follow it in its place."""
+    for removed, added in re.findall(r"^-(.*\n)((?:\+.*\n)*)", diff, re.M):
+        assert removed in program
+        program = program.replace(removed, re.sub(r"(?m)^\+", "", added))
+    return program
+
+
 def test_sqlite_advice_commits_and_refuses(banks: Banks, tmp_path: Path) -> None:
-    [advice] = re.findall(r"^For SQLite, .*", section("deploy-participants.md", "Start the participants"), re.M)
-    program = block("python bank.py")
-    for old, new in re.findall(r"replace each `(.+?)` in `bank.py` with `(.+?)`", advice):
-        program = program.replace(old, new)
-    for line in re.findall(r"delete the line `(.+?)`", advice):
-        assert f"    {line}\n" in program
-        program = program.replace(f"    {line}\n", "")
-    found = re.findall(r"`(sqlite:\S+)` for `(\w+)`", advice)
-    urls = {name: url.replace("/srv/raftcoord", str(tmp_path)) for url, name in found}
-    assert tuple(urls) == NAMES
+    program = apply_diff(block("python bank.py"), block("diff bank.py on sqlite"))
+    url = block("sh alice.env on sqlite").strip().removeprefix("DATABASE_URL=")
+    urls = {name: url.replace("/srv/raftcoord/alice", str(tmp_path / name)) for name in NAMES}
     banks.start(program, urls)
 
     assert banks.pay(300).committed

@@ -1,7 +1,6 @@
-"""The example in docs/guides/saga.md runs its steps in order, and undoes them."""
+"""The manual's saga runs its steps in order, and undoes them."""
 
 import json
-import re
 import sqlite3
 import sys
 from contextlib import closing
@@ -14,16 +13,7 @@ import pytest
 import raftcoord.testing
 from raftcoord import InDoubt, State
 from raftcoord.client.synchronous import Client
-from tests.support.paths import ROOT
-
-PAGE = (ROOT / "docs/guides/saga.md").read_text()
-
-
-def written(language: str, first: str) -> str:
-    (found,) = [
-        block for block in re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.M | re.S) if block.startswith(first)
-    ]
-    return str(found)
+from tests.support.pages import block, source
 
 
 class Airline(ModuleType):
@@ -49,8 +39,8 @@ def test_saga_example_commits_and_compensates(
     airline = Airline()
     monkeypatch.setitem(sys.modules, "airline", airline)
     names: dict[str, Any] = {"__name__": "trip"}
-    exec(compile(written("python", "# trip.py"), "trip.py", "exec"), names)
-    program = compile(written("python", "from raftcoord import Client"), "program.py", "exec")
+    exec(compile(source("trip.py"), "trip.py", "exec"), names)
+    program = compile(block("python book a trip"), "program.py", "exec")
 
     def trips() -> list[Any]:
         with closing(sqlite3.connect(tmp_path / "trips.db")) as database:
@@ -66,7 +56,7 @@ def test_saga_example_commits_and_compensates(
         exec(program, {})
         assert capsys.readouterr().out == "ABORTED flight LH400 is full\n"
         with Client.from_config(cluster.config) as client:
-            steps = json.loads(written("json", '{"steps"'))["steps"]
+            steps = json.loads(block("json", '{"steps"'))["steps"]
             assert not client.saga(steps, wait="completed").committed
         assert trips() == [(1, "alice")]
         airline.sold.clear()

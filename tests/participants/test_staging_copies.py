@@ -12,13 +12,13 @@ import pytest
 
 from raftcoord import TxId, Vote, testing
 from raftcoord.participants.interface import WrongCluster
-from tests.operations import manual
 from tests.participants.mongodb import support as mongodb
 from tests.participants.redis import support as redis
+from tests.support.pages import section
 
 
 def read_deletions(store: str) -> list[str]:
-    recipe = manual.section("change-participants.md", "Copy a database to staging")
+    recipe = section("Copy a database to staging")
     (row,) = re.findall(rf"^\| {store} \|.*", recipe, re.M)
     return re.findall(r"`([^`]+)`", row)
 

@@ -1,4 +1,4 @@
-"""The code of docs/guides/custom-participant.md passes the conformance suite, and its commands do what it says."""
+"""The manual's custom participant passes the conformance suite, and its commands do what it says."""
 
 import os
 import re
@@ -10,23 +10,17 @@ from pathlib import Path
 import pytest
 
 from raftcoord.core.participant import TABLE, Ask, BranchState
-from tests.support.paths import ROOT
+from tests.support.pages import block, blocks, table_rows
 
 RAFTCOORD = Path(sys.executable).with_name("raftcoord")
-TUTORIAL = ROOT / "docs" / "guides" / "custom-participant.md"
-
-
-def blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", TUTORIAL.read_text(), re.MULTILINE | re.DOTALL)
 
 
 def write_files(directory: Path) -> None:
-    for code in blocks("python"):
+    for code in blocks("python custom participant"):
         name = code.splitlines()[0].removeprefix("# ")
         assert name.endswith(".py"), name
         (directory / name).write_text(code)
-    (order,) = blocks("json")
-    (directory / "order.json").write_text(order)
+    (directory / "order.json").write_text(block("json custom participant"))
 
 
 def environment() -> dict[str, str]:
@@ -68,7 +62,7 @@ class Shell:
 
 
 def conformance(directory: Path, only: str = "") -> subprocess.CompletedProcess[str]:
-    assert "python -m pytest test_seats.py\n" in blocks("sh")
+    assert block("sh check custom participant") == "python -m pytest test_seats.py\n"
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-rf", "-k", only, "test_seats.py"],
         cwd=directory,
@@ -104,12 +98,9 @@ def test_conformance_suite_detects_missing_tombstone(tmp_path: Path) -> None:
 
 
 def test_documented_state_table_matches_code() -> None:
-    page = (ROOT / "docs" / "reference" / "participants.md").read_text()
-    rows = re.findall(r"^\| \*\*(\w+)\*\* \| (.*) \|$", page, re.MULTILINE)
-    assert len(rows) == 4
-    for state, cells in rows:
-        actions = [TABLE[BranchState(state), ask].action.value for ask in Ask]
-        assert cells.replace("`", "").split(" | ") == actions
+    for state, *cells in table_rows("state", "prepare", "commit", "abort"):
+        actions = [TABLE[BranchState(state.strip("*")), ask].action.value for ask in Ask]
+        assert [cell.replace("`", "") for cell in cells] == actions
 
 
 @pytest.mark.nightly
@@ -117,8 +108,7 @@ def test_documented_state_table_matches_code() -> None:
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed next to this Python")
 def test_guide_commands_run_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_files(tmp_path)
-    prove, begin, submit, down = (block.strip().splitlines() for block in blocks("sh"))
-    assert prove == ["python -m pytest test_seats.py"]
+    begin, submit, down = (block(f"sh {each} custom participant").splitlines() for each in ("start", "call", "stop"))
     shell = Shell(tmp_path)
     try:
         for line in begin[:2]:  # init and up

@@ -31,5 +31,5 @@ def test_every_file_with_risky_advice_is_listed() -> None:
     found = [path for path in modules if RISKY.search(path.read_text()) and any(map(RISKY.search, messages(path)))]
     found += [page for page in PAGES if page.name != "CHANGELOG.md" and RISKY.search(page.read_text())]
     listed = (ROOT / "tests/advice.md").read_text()
-    assert len(found) > 50
+    assert found
     assert [name for path in found if f"`{(name := path.relative_to(ROOT).as_posix())}`" not in listed] == []

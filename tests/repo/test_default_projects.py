@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import block
+from tests.support.pages import PAGES, block
 from tests.support.paths import ROOT, program_environment
 
 pytestmark = pytest.mark.real_start
 
-GUIDES = ROOT / "docs" / "guides"
 
 SETTINGS = """
 INSTALLED_APPS += ["raftcoord.django", "shop"]
@@ -91,9 +90,7 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
 
     run("-m", "django", "startproject", "mysite", ".")
     mock = block("python", "from unittest import mock\nimport httpx")
-    guide = (GUIDES / "django.md").read_text()
-    tags = re.findall(r"`(\{% .*? %\})`", guide)
-    (setting,) = re.findall(r"`RAFTCOORD = (.*?)`", guide)
+    setting = block("python django setting").removeprefix("RAFTCOORD = ").strip()
     files = {
         "mysite/settings.py": (tmp_path / "mysite" / "settings.py").read_text() + SETTINGS,
         "mysite/urls.py": URLS,
@@ -101,7 +98,7 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
         "shop/__init__.py": "",
         "shop/models.py": MODELS,
         "shop/views.py": block("python django_checkout") + block("python forms"),
-        "shop/templates/checkout.html": f"<form>{''.join(tags)}</form>",
+        "shop/templates/checkout.html": f"<form>{block('html django form')}</form>",
         "shop/tests.py": f"CALL_WITH_MOCK = {mock!r}\nGUIDE_SETTING = {setting}\n{TESTS}",
     }
     for app in "orders", "stock":
@@ -113,9 +110,13 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
     assert "Ran 4 tests" in run("manage.py", "test", "shop")
 
 
-@pytest.mark.parametrize("guide", ["django", "tutorial", "fastapi", "flask"])
-def test_install_command_adds_no_database_driver(guide: str) -> None:
+def test_install_commands_of_frameworks_add_no_database_driver() -> None:
     """Django, for example, prefers psycopg 3 to psycopg2 as soon as it is installed."""
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    first, *_ = re.findall(r"pip install '\.\[(.*?)\]'", (GUIDES / f"{guide}.md").read_text())
-    assert not [each for extra in first.split(",") for each in extras[extra] if re.search("(?i)psycopg|mysql", each)]
+    guides = [page.read_text() for page in PAGES if page.parent.name == "guides"]
+    matches = [re.search(r"pip install '\.\[(.*?)\]'", text) for text in guides]
+    first_commands = [each[1].split(",") for each in matches if each]
+    for framework in "django", "fastapi", "flask":
+        installed = [each for names in first_commands if framework in names for name in names for each in extras[name]]
+        assert installed, framework
+        assert not [each for each in installed if re.search("(?i)psycopg|mysql", each)]

@@ -82,7 +82,9 @@ def test_code_block_has_valid_syntax(path: Path, line: int, language: str, text:
             if text.startswith("cluster:"):
                 (tmp_path / "cluster.yaml").write_text(text)
                 Config.load(tmp_path / "cluster.yaml")
-        case "":
+        case "diff":
+            assert all(line.startswith(("+", "-", " ")) for line in text.splitlines())
+        case "" | "text" | "html":
             assert not SHELL_WORDS.search(text), "say sh"
             assert not PYTHON_WORDS.search(text), "say python"
         case _:

@@ -22,13 +22,7 @@ from click.testing import CliRunner
 from raftcoord import Client, Participant, Refused, testing
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord_cli.main import main
-from tests.support.pages import block, blocks
-from tests.support.paths import ROOT
-
-
-def programs(guide: str) -> dict[str, str]:
-    page = (ROOT / "docs" / "guides" / f"{guide}.md").read_text()
-    return dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", page, re.S))
+from tests.support.pages import block, source
 
 
 class Project:
@@ -37,8 +31,8 @@ class Project:
     def __init__(self, stack: ExitStack, patch: pytest.MonkeyPatch) -> None:
         self.stack, self.patch = stack, patch
 
-    def start(self, guide: str, *sqlite_names: str, **urls: str) -> dict[str, str]:
-        """Start a cluster with these databases, and return the guide's programs, keyed by module name."""
+    def start(self, *sqlite_names: str, **urls: str) -> None:
+        """Start a cluster with these databases."""
         for name in sqlite_names:
             Path(f"{name}.db").touch()
             urls[name] = f"sqlite:///{Path.cwd() / name}.db"
@@ -58,7 +52,6 @@ class Project:
 
         self.patch.setattr(Client, "local", local)
         self.patch.setattr("raftcoord.participants.serve.serve", serve)
-        return programs(guide)
 
     def run(self, code: str, name: str = "guide_program") -> str:
         """Run ``code`` as the module ``name``, and return its output."""
@@ -87,7 +80,8 @@ def run_command(arguments: str) -> None:
 
 
 def test_databases_guide_sells_its_stock(project: Project) -> None:
-    shop = project.start("databases", "stock", "orders")["shop"]
+    project.start("stock", "orders")
+    shop = source("shop.py")
     assert project.run(shop) == "order 1\n"
     with_block = shop.rpartition("    print(")[0] + indent(block("python block") + "print(order_id)", "    ")
     assert project.run(with_block) == "2\n"
@@ -98,22 +92,22 @@ def test_databases_guide_sells_its_stock(project: Project) -> None:
 
 
 def test_participants_guide_books_seat_once(project: Project) -> None:
-    files = project.start("participants")
+    project.start()
     for name in "seats", "run_seats":
-        project.run(files[name], name)
-    assert [project.run(files["book"]) for _ in range(2)] == ["booked\n", "seat A1 is taken\n"]
+        project.run(source(f"{name}.py"), name)
+    assert [project.run(source("book.py")) for _ in range(2)] == ["booked\n", "seat A1 is taken\n"]
     call = block("python call").replace("A1", "A2")
     assert [project.run(f"import raftcoord\n{call}") for _ in range(2)] == ["booked\n", "seat A2 is taken\n"]
 
 
 def test_saga_guide_books_flight_once(project: Project) -> None:
-    files = project.start("saga")
+    project.start()
     for name in "airline", "trip":
-        project.run(files[name], name)
+        project.run(source(f"{name}.py"), name)
     for name in "trips", "flights":
         project.patch.setattr(sys, "argv", ["run_step.py", name])
-        project.run(files["run_step"])
-    (saga,) = [code for code in blocks("python", "from raftcoord import Client") if "LH400" in code]
+        project.run(source("run_step.py"))
+    saga = block("python book a trip")
     assert [project.run(saga) for _ in range(2)] == ["COMMITTED \n", "ABORTED flight LH400 is full\n"]
 
 
@@ -141,29 +135,30 @@ def test_sqlalchemy_guide_commits_with_only_a_cluster_url(project: Project) -> N
         with closing(sqlite3.connect(f"{name}.db")) as database:
             database.execute(f"CREATE TABLE {table}")
         project.patch.setenv(f"{name.upper()}_URL", f"sqlite:///{Path.cwd() / name}.db")
-    project.start("sqlalchemy", *tables)
+    project.start(*tables)
     project.run(MODEL, "model")
     code = block("python", "import os\n\nfrom model import")
     assert "committed=True" in project.run(code + "client.close(), billing.dispose(), orders.dispose()")
 
 
 def test_locks_guide_ships_once(project: Project) -> None:
-    plain = project.start("locks", "orders")["ship"]
+    project.start("orders")
+    plain = source("ship.py")
     run_command("lock init orders")
     fenced = plain.partition("with client,")[0] + block("python fence").replace("4711", "4712")
     assert [project.run(code) for code in (plain, plain, fenced, fenced)] == ["shipped\n", "already shipped\n"] * 2
 
 
 def test_snapshots_guide_prints_total(project: Project) -> None:
-    files = project.start("snapshots", "billing", "orders")
-    project.run(files["accounts"], "accounts")
-    assert project.run(files["report"]) == "total: 200\n"
+    project.start("billing", "orders")
+    project.run(source("accounts.py"), "accounts")
+    assert project.run(source("report.py")) == "total: 200\n"
 
 
 def test_outbox_guide_handles_each_message_once(project: Project) -> None:
-    files = project.start("outbox", "shop")
+    project.start("shop")
     for _ in range(2):
-        project.run(files["publish"])
+        project.run(source("publish.py"))
     with closing(sqlite3.connect("shop.db")) as shop:
         rows = shop.execute("SELECT topic, message_key, json_extract(body, '$.order') FROM rc_outbox").fetchall()
         assert sorted(rows) == [("orders", "alice", 1), ("orders", "alice", 2)]
@@ -171,7 +166,7 @@ def test_outbox_guide_handles_each_message_once(project: Project) -> None:
         redis().xrange.return_value = [("", {"id": each, "key": "alice"}) for each in ("m1", "m2", "m1")]
         project.patch.setattr("redis.Redis", redis)
         run_command("outbox init shop")
-        assert [project.run(files["consume"]) for _ in range(2)] == ["invoice for alice\n" * 2, ""]
+        assert [project.run(source("consume.py")) for _ in range(2)] == ["invoice for alice\n" * 2, ""]
         assert shop.execute("SELECT count(*) FROM invoices").fetchone() == (2,)
 
 
@@ -180,7 +175,7 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
     billing, orders = (project.stack.enter_context(psycopg.connect(url, autocommit=True)) for url in urls.values())
     billing.execute("CREATE TABLE accounts AS SELECT 'alice' AS name, 100 AS amount")
     orders.execute("CREATE TABLE orders (message TEXT, amount INTEGER)")
-    project.start("exactly-once", **urls)
+    project.start(**urls)
     code = block("python consume databases") + block("python deliver twice")
     code = re.sub(r"postgresql://app@localhost/(\w+)", lambda found: urls[found[1]], code)
     assert project.run(code) == "acknowledged\n" * 2
@@ -191,16 +186,16 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
 @pytest.mark.nightly
 @pytest.mark.parametrize("guide", ["databases", "locks", "snapshots", "outbox"])
 def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    commands, output = {
-        "databases": ("python shop.py; python shop.py", "order 1\norder 2"),
-        "locks": ("python ship.py", "shipped"),
-        "snapshots": (block("sh snapshot"), "total: 200"),
-        "outbox": ("python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
+    files, commands, output = {
+        "databases": (["shop.py"], "python shop.py; python shop.py", "order 1\norder 2"),
+        "locks": (["ship.py"], "python ship.py", "shipped"),
+        "snapshots": (["accounts.py", "report.py"], block("sh snapshot"), "total: 200"),
+        "outbox": (["publish.py"], "python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
     }[guide]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
-    for name, code in programs(guide).items():
-        Path(f"{name}.py").write_text(code)
+    for name in files:
+        Path(name).write_text(source(name))
     try:
         assert output in subprocess.check_output(["bash", "-ec", commands], text=True, timeout=120)
     finally:

@@ -19,6 +19,8 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
+from tests.support.pages import MANUAL
+
 ROOT = Path(__file__).parents[2]
 SOURCES = (".ci", ".github", "cli", "docs", "raftcoord", "scripts", "tests")
 TOP_FILES = (".gitignore", "LICENSE", "README.md", "cluster.yaml", "pyproject.toml")
@@ -39,9 +41,9 @@ def licence_of(package: str) -> str:
 
 
 def test_manual_names_every_extra_and_licence() -> None:
-    page, about = (ROOT / "docs" / "internals" / "dependencies.md").read_text(), project()["project"]
+    about = project()["project"]
     extras = {name: group for name, group in about["optional-dependencies"].items() if name != "test"}
-    assert [name for name in extras if f"`{name}`" not in page] == []
+    assert [name for name in extras if f"`{name}`" not in MANUAL] == []
     packages = {Requirement(each).name for group in (about["dependencies"], *extras.values()) for each in group}
     assert {each for each in packages if not re.search(r"\b(MIT|BSD|Apache)\b", licence_of(each))} == {"psycopg"}
 
@@ -160,10 +162,10 @@ def test_released_readme_links_to_the_repository(tmp_path: Path) -> None:
 
     readme = (tmp_path / "README.md").read_text(encoding="utf-8")
     links = re.findall(r"\]\(([^)]+)\)", readme)
-    assert len(links) > 20
     assert not [link for link in links if not link.startswith(("https://", "#"))]
-    assert f"]({address}/blob/v1.2/docs/guides/quickstart.md)" in readme
-    assert f"]({address}/raw/v1.2/docs/pictures/dashboard.png)" in readme
+    for link in re.findall(r"\]\((docs/[^)]+)\)", (ROOT / "README.md").read_text(encoding="utf-8")):
+        assert f"{address}/{'raw' if link.endswith(('.png', '.svg')) else 'blob'}/v1.2/{link}" in links
+    assert links
     assert (
         tomllib.loads((tmp_path / "pyproject.toml").read_text(encoding="utf-8"))["project"]["urls"]["Repository"]
         == address

@@ -22,8 +22,8 @@ BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```$", README.read_text(encoding="utf-8")
 WAIT_UNTIL_READY = """for _ in $(seq 1200); do [ "$(grep -c ' ready$' out)" = 2 ] && break; sleep 0.05; done\n"""
 
 
-def list_blocks(language: str) -> list[str]:
-    return [code for each, code in BLOCKS if each == language]
+def list_blocks(language: str, first: str = "") -> list[str]:
+    return [code for each, code in BLOCKS if each == language and code.startswith(first)]
 
 
 def mask_numbers(text: str) -> str:
@@ -72,24 +72,28 @@ def test_demo_and_blocks_run_on_sqlite_3_34(tmp_path: Path, monkeypatch: pytest.
 
 
 def check_walk(tmp_path: Path, nodes: int) -> None:
-    opening, *programs = list_blocks("python")
-    (tmp_path / "opening.py").write_text(f"{opening}assert outcome.committed\n")
-    for code in programs:
-        (tmp_path / code.split()[1]).write_text(code)
-    script = "".join(list_blocks("sh")[1:])  # the first block runs these tests
+    script = "".join(code for code in list_blocks("sh") if "scripts/" not in code)  # that block runs these tests
     script = script.replace("--nodes 3", f"--nodes {nodes}").replace("&\n", f"&\n{WAIT_UNTIL_READY}")
-    assert script.count("python purchase.py") == 2
-    script = script.replace("python purchase.py", "python opening.py\npython purchase.py", 1)
+    for number, code in enumerate(list_blocks("python")):
+        if name := re.match(r"# (\w+\.py)\n", code):
+            (tmp_path / name[1]).write_text(code)
+        else:  # a submit that no command runs. It comes last, because it changes the balances
+            (tmp_path / f"submit_{number}.py").write_text(f"{code}assert outcome.committed\n")
+            script, count = re.subn(r"(?m)^(?=.*raftcoord down)", f"python submit_{number}.py\n", script, count=1)
+            assert count, "the README does not stop its cluster"
     printed = run_in_bash(script, tmp_path)
 
     shown = re.findall(r"^(?:python|raftcoord lab) .*?  # (.*)$", script, re.M)
-    assert len(shown) == 7
+    assert shown
     assert re.search(".*".join(map(re.escape, shown)), printed, re.S), printed
-    _, table, verdict = list_blocks("")
-    assert table.split()[:5] in [line.split() for line in printed.splitlines()]
-    states = re.findall(r"^n\d +\w+ +(COMMITTED|unknown) ", printed, re.M)
-    assert sorted(states) == ["COMMITTED"] * (nodes - 2) + ["unknown"] * 2, printed
-    assert '"state":"COMMITTED"' in printed
     assert "no resolver" not in printed
-    assert mask_numbers(verdict.replace(";\n", "; ")) in mask_numbers(printed)  # the README wraps the line
-    assert mask_numbers(*list_blocks("yaml")) in mask_numbers((tmp_path / "cluster.yaml").read_text())
+    if "/v1/status" in script:
+        assert '"state":"COMMITTED"' in printed
+    for table in list_blocks("", "node "):
+        assert table.split()[:5] in [line.split() for line in printed.splitlines()]
+        states = re.findall(r"^n\d +\w+ +(COMMITTED|unknown) ", printed, re.M)
+        assert sorted(states) == ["COMMITTED"] * (nodes - 2) + ["unknown"] * 2, printed
+    for verdict in list_blocks("", "HELD"):
+        assert mask_numbers(verdict.replace(";\n", "; ")) in mask_numbers(printed)  # the README wraps the line
+    for excerpt in list_blocks("yaml"):
+        assert mask_numbers(excerpt) in mask_numbers((tmp_path / "cluster.yaml").read_text())

@@ -40,7 +40,7 @@ def test_site_renders_every_page(site: Path) -> None:
         name = page.relative_to(ROOT / "docs").with_suffix(".html").as_posix().replace("README", "index")
         paragraphs = re.findall(r"<p>(.*?)</p>", (site / name).read_text(encoding="utf-8"), re.DOTALL)
         assert not [each for each in paragraphs if re.search(r"```|\| --- |\n(- |\d+\. )", each)], name
-    assert 'href="guides/quickstart.html"' in (site / "contents.html").read_text(encoding="utf-8")
+    assert re.search(r'href="guides/[\w-]+\.html"', (site / "contents.html").read_text(encoding="utf-8"))
     assert [each.name for each in (site / "examples").iterdir()] == ["index.html"]
 
 
@@ -97,11 +97,12 @@ def test_examples_fit_the_column(address: str, width: int) -> None:
 @pytest.mark.nightly
 @pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the site's search needs Chromium")
 def test_site_is_searchable_and_fits_a_phone(address: str) -> None:
+    with_picture = next(page for page in PAGES if page.parent.name == "guides" and "![" in page.read_text())
     with browser() as opened:
-        page = opened.open(f"{address}guides/concepts.html", width=390)
+        page = opened.open(f"{address}guides/{with_picture.stem}.html", width=390)
         page.until("document.images.length > 0 && [...document.images].every(image => image.naturalWidth)")
         assert page.value("document.documentElement.scrollWidth") <= 390
         page.open(f"{address}?q=appendfsync")
-        page.until("!!document.querySelector('.md-search-result a[href*=\"reference/redis\"]')")
+        page.until("!!document.querySelector('.md-search-result a[href*=\"redis\"]')")
         assert [each for each in page.requests if not each.startswith((address, "data:", "about:"))] == []
         assert page.errors == []

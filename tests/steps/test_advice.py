@@ -13,7 +13,7 @@ from raftcoord import Attempt
 from raftcoord.steps import tables
 from tests.steps.provider import Provider, charge, fail_once, find_charge, refund, throw
 from tests.steps.shop import SQLITE, Cli, Crash, Shop, buy
-from tests.support.paths import ROOT
+from tests.support.pages import section
 
 pytestmark = SQLITE
 
@@ -152,8 +152,8 @@ def test_undo_that_ended_its_process_runs_once_after_release(shop: Shop, provide
 
 
 def test_manuals_refund_by_hand_refunds_once(shop: Shop, provider: Provider, cli: Cli) -> None:
-    steps = (ROOT / "docs/reference/worker.md").read_text().partition("To refund by hand:")[2].partition("\n#")[0]
-    hold, show, give_up = re.findall(r"^\d\. Run `raftcoord (.*?)`", steps, re.M)
+    steps = section("Refund by hand")
+    hold, show, give_up = re.findall(r"raftcoord (job (?:hold|show|give-up) [^`\n]*)", steps)
     provider.hooks["refund"] = lambda: throw(OSError("500"))
     buy(shop, KeyError, key="failed")
     buy(shop, Crash, key="retried")

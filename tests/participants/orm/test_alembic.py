@@ -20,8 +20,7 @@ from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from tests.databases.banks import new_database
 from tests.participants.busy_shop import read_rows, run_command, run_sql
-from tests.support.pages import program
-from tests.support.paths import ROOT
+from tests.support.pages import program, section
 from tests.support.until import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:transaction.. inside a transaction")  # two orders are open on purpose
@@ -115,7 +114,7 @@ def wait_for_advice(caplog: pytest.LogCaptureFixture, symptom: str, ending: str)
     """Wait for a log record that has the symptom, names Alembic and the manual's section, and is not truncated."""
     parts = (symptom, "Alembic", f"'{SECTION}'", ending)
     until(lambda: any(all(part in line for part in parts) for line in caplog.messages), f"the log has {parts}")
-    assert f"### {SECTION}\n" in (ROOT / "docs/reference/running-participants.md").read_text()
+    assert section(SECTION)
 
 
 def test_filter_of_the_guide_keeps_the_tables(shop: Shop) -> None:

@@ -1,4 +1,4 @@
-"""The programs of docs/guides/models.md run, and pass both type checkers."""
+"""The manual's participants with ORM models run, and pass both type checkers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import new_database
 from tests.participants.seat_participant import rows
-from tests.support.paths import ROOT, program_environment
+from tests.support.pages import blocks
+from tests.support.paths import program_environment
 from tests.support.until import until
 
 pytestmark = [pytest.mark.slow("it starts other programs"), pytest.mark.real_start]
@@ -57,8 +58,8 @@ def test_another_order(shop_client, number):
 
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (ROOT / "docs/guides/models.md").read_text()
-    for name, code in re.findall(r"^```python\n# ([\w/]+\.py)\n(.*?)^```", page, re.M | re.S):
+    for code in blocks("python models"):
+        name = code.splitlines()[0].removeprefix("# ")
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(code)
     (tmp_path / "shop/__init__.py").touch()

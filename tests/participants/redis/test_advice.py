@@ -24,13 +24,12 @@ from raftcoord.participants.redis import RedisParticipant, VoteNo, connection
 from raftcoord.participants.serve import serve_in_thread
 from tests.outbox.targets import message
 from tests.participants.redis.support import Seats, Server
-from tests.support.pages import block
+from tests.support.pages import block, section
 from tests.support.paths import ROOT
 from tests.support.until import until
 
 DATA = {f"stock:{number}": 5 for number in range(100)}
 DURABLE = "appendonly yes\nappendfsync always\n"
-PAGE = ROOT / "docs" / "reference" / "redis.md"
 
 
 class UserServer(Server):
@@ -87,10 +86,6 @@ def refusal(server: Server) -> str:
     with pytest.raises(ConfigError) as raised:
         Seats("seats", server.url)
     return str(raised.value)
-
-
-def section(heading: str) -> str:
-    return PAGE.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
 
 
 def follow(advice: str, server: UserServer) -> None:
@@ -183,7 +178,13 @@ def test_full_cache_stays_writable_without_eviction(
 
 def test_documented_acl_runs_participant_and_refuses_flush(start: Start) -> None:
     server = start(DURABLE)
-    for line in section("Access control").split("```")[1].strip().replace("~stock:*", "~seats:*").splitlines():
+    for line in (
+        section("Access control", having="ACL SETUSER")
+        .split("```")[1]
+        .strip()
+        .replace("~stock:*", "~seats:*")
+        .splitlines()
+    ):
         server.db.execute_command(*line.split())
     server.restart()
     url = server.url.replace("//", "//stock:PASSWORD@")

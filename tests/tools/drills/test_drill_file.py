@@ -14,10 +14,9 @@ from raftcoord.errors import ConfigError
 from raftcoord.tools.drills.drill import EXPECTATIONS, STEP_KINDS, parse
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord_cli.main import main
-from tests.support.paths import ROOT
+from tests.support.pages import block, section
 
-DOCS = (ROOT / "docs" / "operations" / "drills.md").read_text()
-(EXAMPLE,) = re.findall(r"^```yaml\n(name:.*?)^```$", DOCS, re.MULTILINE | re.DOTALL)
+EXAMPLE = block("yaml", "name:")
 HEAD = "name: mine\nsteps:\n  - load: 100\n"
 
 
@@ -82,7 +81,7 @@ def test_node_independent_fault_may_follow_kill_all(fault: str) -> None:
 
 
 def test_docs_list_every_step_fault_and_expectation() -> None:
-    table = DOCS.partition("## Your own drill")[2].partition("\n## ")[0]
+    table = section("Your own drill")
     assert all(f"`{kind}: " in table for kind in STEP_KINDS)
     assert all(f"{{{name}: " in table for name in EXPECTATIONS)
     listed = re.findall(r"`([a-z-]+)`", "".join(re.findall(r"^\| (`[a-z-]+`.*?) \|", table, re.MULTILINE)))

@@ -1,4 +1,4 @@
-"""The five example runs and the commit costs in docs/internals/protocols.md match the lab's results."""
+"""The five example runs and the commit costs in the manual match the lab's results."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raftcoord.tools.lab.page import LabFindings, cost_rows
 from raftcoord.tools.lab.play import run_scenario
 from raftcoord.tools.lab.scenario import FAULTS, draw_scenario
 from raftcoord.tools.lab.study import ProtocolMeasurements, TransactionResult, count_costs, evaluate_run
+from tests.support.pages import MANUAL, table_rows
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
-PAGE = (DOCS / "internals" / "protocols.md").read_text(encoding="utf-8")
 
 
 class NamedRun(NamedTuple):
@@ -34,14 +34,11 @@ class NamedRun(NamedTuple):
 RUNS = [
     NamedRun(name, int(seed), faults, transaction)
     for name, seed, faults, transaction in re.findall(
-        r"^\| ([A-E]) \| .* \| `raftcoord lab replay \S+ (\d+) --faults (\S+)` \| (t\d) \|$", PAGE, re.MULTILINE
+        r"^\| ([A-E]) \| .* \| `raftcoord lab replay \S+ (\d+) --faults (\S+)` \| (t\d) \|$", MANUAL, re.MULTILINE
     )
 ]
-_FATES = PAGE.partition("The next table shows each outcome")[2].partition("\n## ")[0]
-CELLS = {
-    name: cells.split(" | ") for name, cells in re.findall(r"^\| `([\w-]+)` \| ([^\n]*) \|$", _FATES, re.MULTILINE)
-}
-COSTS = re.findall(r"^\| `([\w-]+)` \| ([^\n]* / \d[^\n]*) \|$", PAGE.partition("Cost of a commit")[2], re.MULTILINE)
+CELLS = {name.strip("`"): cells for name, *cells in table_rows("protocol", "A")}
+COSTS = [[name.strip("`"), *cells] for name, *cells in table_rows("protocol", "messages")]
 
 
 def test_commit_costs_match_docs() -> None:
@@ -50,7 +47,7 @@ def test_commit_costs_match_docs() -> None:
         findings.prices[protocol.name] = ProtocolMeasurements(
             count_costs(protocol), count_costs(protocol, refused=True), ()
         )
-    assert [[name, *cells.split(" | ")] for name, cells in COSTS] == cost_rows(findings)
+    assert cost_rows(findings) == COSTS
 
 
 def fate_of(name: str, run: NamedRun) -> tuple[TransactionResult, int]:
@@ -72,9 +69,7 @@ def in_words(fate: TransactionResult, messages: int, run: NamedRun) -> str:
 
 
 def test_docs_list_every_fault_kind() -> None:
-    assert dict(re.findall(r"^\| `(\w+)` \| ([^|\n]*) \|$", PAGE, re.MULTILINE)) == {
-        kind: what for kind, (what, _) in FAULTS.items()
-    }
+    assert {kind.strip("`") for kind, _ in table_rows("kind", "what happens")} == set(FAULTS)
 
 
 def test_docs_show_five_runs_per_protocol() -> None:
