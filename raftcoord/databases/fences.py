@@ -10,8 +10,8 @@ again. So it notices if a rollback to a savepoint, possibly by a framework, has 
 releases the row lock, and other transactions may have passed the fence.
 
 The table is ``rc_fences``. For a SQLite branch it is like any table of the application. In PostgreSQL it is in the
-schema ``raftcoord``, so that all programs use the same one, whatever their search_path is. If another schema already has
-the table, that one is used.
+schema ``raftcoord``, so that all programs use the same one, whatever their search_path is. If another schema
+already has the table, that one is used.
 """
 
 from __future__ import annotations

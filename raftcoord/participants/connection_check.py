@@ -113,7 +113,7 @@ class ConnectionCheck:
     def __init__(self, name: str, first: DriverSession) -> None:
         self._name = name
         self._place = _read_place(first)
-        self._identity = self._read_identity(first)  # last, because a job's hash includes PyMySQL's latest result
+        self._identity = self._read_identity(first)
         self._passed: WeakSet[DriverSession] = WeakSet([first])
         self._last_commit: _LastCommit | None = None
         self._stalled = StalledCommits(_STALLED_S)

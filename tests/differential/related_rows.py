@@ -1,7 +1,4 @@
-"""Views that lock a user just after another connection has changed the rows that the login has read.
-
-This module uses only names of release 0.7, so that earlier releases can run it too.
-"""
+"""Views that lock a user just after another connection has changed the rows that the login has read."""
 
 import gc
 import warnings

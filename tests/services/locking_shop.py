@@ -1,4 +1,4 @@
-"""Orders whose joined services take locks in various shapes. This module runs on every release since 0.5.0."""
+"""Orders whose joined services take locks in various shapes."""
 
 from __future__ import annotations
 
@@ -34,9 +34,7 @@ REPAIRED = {
     "another_ttl": "LocalProtocolError",
 }
 """The shapes that need cluster version 7, with their errors below it."""
-IMPOSSIBLE = {"around_both": "NotLocked", "opposite_order": "Deadlock"}
 UNCHANGED = ["only_in_caller", "same_options_again", "together"]
-AS_IN_0_6 = ["fence_twice", "transfers_with_tokens", "batch_of_transfers", "background_task_waits"]
 
 _REMEDIES = ("inside the function", "client.locks")
 
