@@ -10,7 +10,7 @@
 
 {{/*
 Not empty unless there is a sign of an earlier installation. Under `helm template` and Argo CD, lookup finds nothing.
-There, 0.6.0 can be applied again only with found=false, backup.existingClaim or --is-upgrade (whose revision is 1).
+There, the only signs are found=false, backup.existingClaim and --is-upgrade (whose revision is 1).
 */}}
 {{- define "raftcoord.isNew" -}}
 {{- $name := include "raftcoord.prefix" . }}
