@@ -131,7 +131,7 @@ class Exchange(ABC):
                 if self._last_response is not None and self._last_response[0] == stored:
                     warn_if_steps_committed(getattr(self._last_response[1], "status_code", 0), self.running)
                     return self._last_response[1]
-                replay = idempotency.to_replayed_response(stored, self._options)
+                replay = idempotency.to_replayed_response(stored)
         except ErrorResponse as error:
             return error.response
         except idempotency.HANDLED_ERRORS as error:

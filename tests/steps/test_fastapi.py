@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from hashlib import sha256
+from io import BytesIO
 from typing import Any
-from uuid import uuid4
+from unittest import mock
 
 import httpx
 import pytest
@@ -14,10 +16,11 @@ from fastapi.responses import PlainTextResponse
 from fastapi.security import APIKeyHeader
 from pydantic import BaseModel
 
-from raftcoord import KeyReused, LocalProtocolError, Unavailable
+from raftcoord import Attempt, LocalProtocolError, RequestInProgress, Unavailable
+from raftcoord._frameworks import keys_without_operation
+from raftcoord._frameworks.fingerprints import Upload
 from raftcoord._frameworks.idempotency import Caller, build_key_options
 from raftcoord.fastapi import AsyncSession, Session, atomic
-from raftcoord.steps import values
 from tests.databases.connections import nightly
 from tests.steps.engines import Account, async_sessions_of, sessions_of, web_client
 from tests.steps.provider import Provider, charge
@@ -173,22 +176,50 @@ async def test_replay_is_per_caller_and_has_current_cookie(shop: Shop) -> None:
         assert [(await send(partner=each)).status_code for each in "aba"] == [200, 422, 200]
 
 
+def store_key_without_operation(shop: Shop, key: str, body: object) -> None:
+    """Store the response "stored" for a POST to / by the user 1."""
+    shop.client.run(lambda tx: (200, [], b'"stored"'), key=key, scope=1, fingerprint=("POST", "/", "", body, None))
+    shop.orders.sql(f"UPDATE {shop.store.prefix}rc_keys SET operation = NULL WHERE request_key = '{key}'")
+
+
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_stored_keys_are_compatible_with_release_0_3(shop: Shop) -> None:
-    app, released = FastAPI(), ("POST", "/", "b=2&a=1", '{"price": {"": "9.50"}}', None)
-    app.post("/")(atomic(sessions_of(shop), key=KEY, scope=lambda: 1)(lambda session: "new"))
-    for scope in ("1", ""):
-        shop.client.run(lambda tx: (200, [], b'"old"'), key="old", scope=scope, fingerprint=released)
-    shop.orders.sql(f"UPDATE {shop.store.prefix}rc_keys SET operation = NULL")
-    async with web_client(app) as web:
-        for key in ("old", "new"):
-            assert (await web.post("/?b=2&a=1", content='{"price": 9.50}', headers={KEY: key})).json() == key
-            assert (await web.post("/?b=2&a=1", content='{"price": 9.51}', headers={KEY: key})).status_code == 422
-    stored = shop.orders.sql(f"SELECT DISTINCT fingerprint FROM {shop.store.prefix}rc_keys")
-    assert stored == [values.fingerprints(released)]
-    options = build_key_options("old", Caller("", scope="partner", user_class="Partner"), "POST", "/", None, released)
-    with pytest.raises(KeyReused):  # that release stored this caller's keys without a scope
-        shop.client.run(lambda tx: None, **options._asdict())
+async def test_second_hash_is_computed_only_for_key_without_operation(shop: Shop) -> None:
+    app, describe = FastAPI(), keys_without_operation.describe_form
+    store_key_without_operation(shop, "stored", [("file", sha256(b"text").digest())])
+    async with shop.async_client() as client, web_client(app) as web:
+
+        @app.post("/")
+        @atomic(async_sessions_of(shop, client), key=KEY, scope=lambda: 1)
+        async def pay(session: AsyncSession) -> str:
+            return "new"
+
+        with mock.patch.object(keys_without_operation, "describe_form", wraps=describe) as spy:
+            for key, count in (("new", 0), ("new", 0), ("stored", 1)):
+                response = await web.post("/", files={"file": b"text"}, headers={KEY: key})
+                assert (response.json(), spy.call_count) == (key, count)
+        malformed = {KEY: "stored", "Content-Type": "multipart/form-data; boundary=B"}
+        assert (await web.post("/", content="text", headers=malformed)).status_code == 422
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_key_without_operation_that_commits_after_upload_is_closed_is_replayed_to_repeat(shop: Shop) -> None:
+    def send() -> Any:
+        upload = Upload("a.txt", BytesIO(b"text"))
+
+        def describe() -> object:
+            return "POST", "/", "", keys_without_operation.describe_form([("file", upload)]), None
+
+        def view(tx: Attempt) -> None:
+            upload.file.close()
+            shop.orders.sql(f"UPDATE {shop.store.prefix}rc_keys SET request_key = 'k' WHERE request_key = 'other'")
+            raise KeyError("sold out")
+
+        return shop.client.run(view, **build_key_options("k", Caller("", scope=1), "POST", "/", [], describe)._asdict())
+
+    store_key_without_operation(shop, "other", [("file", sha256(b"text").digest())])
+    with pytest.raises(RequestInProgress):
+        send()
+    assert send() == (200, [], b'"stored"')
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
@@ -230,28 +261,3 @@ def test_endpoint_requires_session_and_scope() -> None:
         atomic(Session)(buy)
     with pytest.raises(LocalProtocolError, match="requires a `scope`"):
         atomic(Session, key=KEY)
-
-
-@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_response_is_not_replayed_to_other_host_with_old_schema(shop: Shop) -> None:
-    app, store = FastAPI(), shop.store
-    app.post("/")(atomic(sessions_of(shop), key=KEY, scope=lambda: 1)(lambda session: "secret"))
-    shop.orders.sql(f"ALTER TABLE {store.prefix}rc_keys DROP COLUMN operation")
-    store.refresh()
-    try:
-        async with web_client(app) as web:
-            sent = [await web.post("/", headers={KEY: "k", "Host": host}) for host in "aab"]
-    finally:
-        store.migrate()
-    assert [each.status_code for each in sent] == [200, 200, 422]
-    assert set(sent[1].headers) - set(sent[0].headers) == {"idempotent-replayed"}
-
-
-@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_release_0_3_key_is_replayed_to_api_key_caller_only_if_random(shop: Shop) -> None:
-    app = FastAPI()
-    app.post("/")(atomic(sessions_of(shop), key=KEY, scope=None)(lambda session: None))
-    async with web_client(app) as web:
-        for key, status in (("order-1", 422), (str(uuid4()), 201)):
-            shop.client.run(lambda tx: (201, [], b""), key=key, fingerprint=("POST", "/", "", b"", None))
-            assert (await web.post("/", headers={KEY: key, "X-API-Key": "partner"})).status_code == status
