@@ -64,7 +64,7 @@ _OPTIONS: Final = (
 )
 _START_RETRY_INTERVAL_S: Final = 10.0
 _JOB_CONTEXT: Final = "flask"
-"""Its stored value is the application's name. The setup in the guide of release 0.6 stores the same."""
+"""Its stored value is the application's name. Pending jobs have this context name, so it must not change."""
 
 _states: Final[weakref.WeakKeyDictionary[Flask, AppState]] = weakref.WeakKeyDictionary()
 """They are not in ``app.extensions``, whose values identify a step or task that has captured the application."""

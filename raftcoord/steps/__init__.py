@@ -18,7 +18,7 @@ survives an abort or a crash. Its *claim* is inserted inside the transaction, so
 4. Clean-up copies the meaning of a committed claim into its intent, and only then deletes the claim. The checks in 2
    and 3 detect a claim that was deleted in the meantime.
 
-states.py has the states and transitions of these rows, and legacy.py reads those of earlier releases.
+states.py has the states and transitions of these rows, and version_1.py handles rows with fewer columns.
 
 A restore can lose a claim. origin.py and restores.py detect that, and hold the step for an operator.
 

@@ -19,7 +19,7 @@ from raftcoord._internal.failure_points import Point
 from raftcoord._internal.signal_safe import Event
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
-from raftcoord.steps import legacy, restores, values
+from raftcoord.steps import restores, values
 from raftcoord.steps.functions import Step
 from raftcoord.steps.home_branch import Claim, HomeBranch
 from raftcoord.steps.interfaces import Coordinator
@@ -32,6 +32,7 @@ from raftcoord.types import TxId
 from raftcoord.values.snapshots import DoesNotFit
 
 _POLL_INTERVAL_S: Final = 0.05
+_FINAL_LOOKUP_DELAY_MS_MAX: Final = 3_600_000
 
 
 class StepCalls:
@@ -164,7 +165,7 @@ class StepCalls:
         Return the reloaded intent, or None if it cannot be reused.
         """
         due_ms = self._compute_undo_due_ms(store)
-        store.steps.take_over(found, self._txid, due_ms, legacy.final_lookup_ms(step._key_lifetime_ms, due_ms))
+        store.steps.take_over(found, self._txid, due_ms, final_lookup_ms(step._key_lifetime_ms, due_ms))
         intent = store.steps.get(found.id)
         if intent is None or intent.state is not JobState.OPEN:
             return None
@@ -193,7 +194,7 @@ class StepCalls:
             digest=step._digest(call.args, call.kwargs),
             at_ms=store.now_ms(),
             due_ms=due_ms,
-            settled_ms=legacy.final_lookup_ms(step._key_lifetime_ms, due_ms),
+            settled_ms=final_lookup_ms(step._key_lifetime_ms, due_ms),
         )
         claim = await self._home.claim(intent.id)
         assert claim is not None  # the id is new
@@ -332,3 +333,11 @@ def store_result(store: Store, step_id: str, result: str) -> None:
     """Store a step's result. If a worker had already given up on finding the result, schedule the undo again."""
     if not store.store_open_result(step_id, result):
         store.steps.apply(Transition.STORE_LATE_RESULT, store.steps.table.where(id=step_id), result=result)
+
+
+def final_lookup_ms(key_lifetime_ms: int, due_ms: int) -> int:
+    """Return a step's ``settled_ms``, before which a lookup that finds nothing is always repeated.
+
+    ``due_ms`` is the latest time at which the step may have been called.
+    """
+    return due_ms + min(key_lifetime_ms, _FINAL_LOOKUP_DELAY_MS_MAX)

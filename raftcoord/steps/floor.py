@@ -6,7 +6,7 @@ holds a snapshot, and PostgreSQL keeps their pages until the next vacuum. A poll
 A poll therefore starts shortly before the end of the previous one. A row can still appear below that point, for example
 because its prepared branch commits late. So every second poll looks back twice as far, every fourth poll four times as
 far, and so on, up to a rare poll that starts at 0. The additional delay of such a row is at most a fifth of its
-lateness, and at most 26 seconds. This needs no signal from the row's writer, which may be of an earlier release.
+lateness, and at most 26 seconds. This needs no signal from the row's writer.
 """
 
 from __future__ import annotations

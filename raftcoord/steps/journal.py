@@ -15,7 +15,7 @@ from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.session import DriverSession
-from raftcoord.steps import legacy, tables
+from raftcoord.steps import journal_merge, tables
 
 SUFFIX: Final = ".steps"
 """The suffix appended to the database file name."""
@@ -32,9 +32,10 @@ def connect(database: Database, home: Path) -> DriverSession:
     try:
         if not path.exists():
             permissions.make_file(path)
-        legacy.link_journal(partial(_open_session, database), home, former, path)
+        if journal_merge.is_unmerged(former, path):
+            journal_merge.merge(partial(_open_session, database), home, former, path)
     except OSError as error:
-        raise ConnectionLost(f"the file {error.filename or path} cannot be created: {error.strerror}") from None
+        raise ConnectionLost(f"the file {error.filename or path} cannot be written: {error.strerror}") from None
     return _ensure_tables(_open_session(database, path))
 
 

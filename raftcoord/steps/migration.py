@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -26,21 +27,16 @@ class NotMigrated(ConfigError):
 class Migration:
     """Finds and adds the missing columns. The methods block, and can raise SqlError or ConnectionLost.
 
-    ``file`` is the database's path for SQLite, where ``journal_pool`` connects to a second file.
+    ``file`` is the database's path for SQLite. ``get_pool`` returns the connections to a table's database or file.
     """
 
     def __init__(
-        self,
-        resource: ResourceConfig,
-        prefix: str,
-        file: Path | None,
-        home_pool: SessionPool,
-        journal_pool: SessionPool,
+        self, resource: ResourceConfig, prefix: str, file: Path | None, get_pool: Callable[[str], SessionPool]
     ) -> None:
         self._resource = resource
         self._prefix = prefix
         self._file = file
-        self._pools = {tables.STEPS: journal_pool, tables.TASKS: home_pool, tables.KEYS: home_pool}
+        self._pools = {each.table: get_pool(each.table) for each in schema.MIGRATIONS}
 
     def require_finished(self) -> None:
         """Raise NotMigrated if a column is missing. This changes nothing."""

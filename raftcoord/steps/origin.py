@@ -6,8 +6,9 @@ row carries its own evidence, which is written and read with the row:
     seal      a value that storage and replication keep, but whose text in a dump is inexact (``SchemaSql.seal``)
     origin    the writer's RAFTCOORD_COPY, and the id of its database or file
 
-The seal is the column's default, so the rows of release 0.3.0 have it too. They get an origin when the tables are
-migrated or a worker starts. Another id shows a copy only while the original exists, because a database can be moved.
+The seal is the column's default, so a migration gives it to the existing rows. They get an origin when a program
+migrates the tables or a worker starts. Another id shows a copy only while the original exists, because a database can
+be moved.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcoord.steps import legacy
+from raftcoord.steps import version_1
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.origin import ANY_ORIGIN, DUMPED_MESSAGE
 from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId
@@ -46,10 +46,10 @@ def may_undo_or_reuse(store: Store, step: Job, *, is_own: bool, has_key: bool = 
     # Clean-up changes the state before it deletes a claim.
     unchanged = store.steps.table.where(id=step.id, state=JobState.OPEN, txid=step.txid)
     if state is State.COMMITTED:
-        if legacy.was_rolled_back(store, step):
+        if version_1.was_rolled_back(store, step):
             return True
         if has_key or store.is_unclaimed(step.id):
-            store.steps.hold(unchanged, _LOST_COMMIT_MESSAGE if step.source else legacy.LOST_OR_ROLLED_BACK_MESSAGE)
+            store.steps.hold(unchanged, _LOST_COMMIT_MESSAGE if step.source else version_1.LOST_OR_ROLLED_BACK_MESSAGE)
         return False
     store.steps.update(unchanged, last_error=_WAITING_MESSAGE)
     return False
@@ -87,7 +87,7 @@ def hold_copied(store: Store) -> None:
                 if reason := store.origin.get_hold_reason(origin):
                     _hold_all(store, jobs, jobs.table.where(origin=origin), reason)
                 elif origin is None:
-                    legacy.add_origins(store, jobs)
+                    version_1.add_origins(store, jobs)
             jobs.may_have_copies = False
 
 

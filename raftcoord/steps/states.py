@@ -21,8 +21,8 @@ The column ``owner`` refines the state:
 Two timestamps are also flags. ``settled_ms`` is 0 after a repeat with an expired key. A failed row whose ``due_ms``
 equals its ``changed_ms`` was retried by an operator.
 
-Workers of earlier releases share these rows, so the encoding is permanent. Other modules read it through the properties
-of ``Job`` and the SQL conditions here, and change it through the table ``Transition``.
+Stored rows have this encoding, so it must not change. Other modules read it through the properties of ``Job``
+and the SQL conditions here, and change it through the table ``Transition``.
 """
 
 from __future__ import annotations
@@ -347,7 +347,7 @@ class Job(NamedTuple):
     number: int = 0
     """The step's sequence number within its request."""
     digest: str = ""
-    """A hash of the arguments, by which release 0.3.0 compares them."""
+    """A hash of the arguments. It finds the similar steps whose result a lookup could mistake for this one's."""
     result: str | None = None
     settled_ms: int = 0
     """The earliest time at which an empty lookup can be treated as final. The key must also have expired."""

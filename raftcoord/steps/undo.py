@@ -25,7 +25,7 @@ from raftcoord import limits
 from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.failure_points import Point
 from raftcoord.errors import LocalProtocolError, Refused
-from raftcoord.steps import context, legacy, orm_sessions, restores, values
+from raftcoord.steps import context, orm_sessions, restores, values, version_1
 from raftcoord.steps.functions import STEPS, Step, is_strict
 from raftcoord.steps.jobs import format_error
 from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId, Transition, Value
@@ -276,7 +276,7 @@ class Undoer:
         stored = job.result
         with suppress(LocalProtocolError):  # a result that cannot be stored can still be undone
             stored = stored or values.dump(result, "the result", limits.STEP_VALUE_BYTES_MAX)
-        earlier_ms = legacy.first_undo_ms(job, stored) if was_tried else None
+        earlier_ms = version_1.first_undo_ms(job, stored) if was_tried else None
         row = self._steps.table.where(id=job.id)
         self._steps.apply(Transition.SEND_UNDO, row, result=stored, undo_ms=earlier_ms or self._store.now_ms())
         return earlier_ms

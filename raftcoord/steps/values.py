@@ -62,12 +62,12 @@ def digest(text: str) -> str:
 def fingerprints(value: object) -> tuple[str, ...]:
     """Return the digests that identify ``value``.
 
-    The first digest is in the current format. If release 0.3.0 computes another digest for the same value, that digest
+    The first digest covers all of the value's data. If its ``DetailLevel.BASIC`` form has another digest, that one
     comes second. Raises LocalProtocolError if the value cannot be serialized.
     """
     pack = partial(_pack, value, "the fingerprint", _FINGERPRINT_BYTES_MAX)
     packed, has_more_data = pack(DetailLevel.DATA)
-    return (_digest(packed), _digest(pack(DetailLevel.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
+    return (_digest(packed), _digest(pack(DetailLevel.BASIC)[0])) if has_more_data else (_digest(packed),)
 
 
 def typed_digest(value: object) -> str:
@@ -100,7 +100,7 @@ def importable_name(function: object) -> str:
 def _pack(value: object, what: str, bytes_max: int, detail: DetailLevel) -> tuple[bytes, bool]:
     """Serialize ``value``, and return (bytes, has_more_data).
 
-    ``has_more_data`` is true if the bytes include data that release 0.3.0 did not store.
+    ``has_more_data`` is true if the bytes include data that ``DetailLevel.BASIC`` omits.
     """
     snapshots = SnapshotEncoder(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
     try:

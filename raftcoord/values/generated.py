@@ -66,7 +66,7 @@ def fill_placeholders(kind: type, omitted: list[tuple[Any, list[Any]]], validate
 
 
 def warn_if_generated(payload: object, validate: Callable[[], Any]) -> None:
-    """Warn about the generated values of a payload that an earlier release stored without them."""
+    """Warn about the generated values of a payload that was stored without them."""
     if values := _find_omitted(lambda: payload):
         twins = _find_omitted(validate)
         for position, value in enumerate(values):

@@ -87,7 +87,7 @@ def _is_empty(snapshot: Payload) -> bool:
 
 
 def _may_be_computed(field: RemovedField) -> bool:
-    """Return whether the attribute may never have been a field, in a row of 0.12 or earlier, which does not say."""
+    """Return whether the attribute may never have been a field, for a row that does not list the computed ones."""
     return field.name.startswith("_") or hasattr(field.kind, "__post_init__") or hasattr(field.kind, field.name)
 
 

@@ -2,7 +2,7 @@
 
 A set is sent as a list, so its order is part of the digest that identifies a repeated request. That order follows the
 members' hashes, and some hashes differ between processes. Only sets with such members are sorted. The others must keep
-their order, because the ledger may have their digests from release 0.9 or earlier.
+their order, because the ledger may have digests that were computed in that order.
 """
 
 from __future__ import annotations

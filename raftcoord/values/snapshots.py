@@ -5,8 +5,8 @@ without ``__init__`` or validators, which could compute other values. Only datac
 subclasses of built-in types are restored, and only from modules that are already imported: a row cannot make a program
 run other code.
 
-A new tag must have the form ``[tag, one item]``. Release 0.3.0 raises an error for that form, but returns any other
-unknown list as if it were the value.
+A new tag must have the form ``[tag, one item]``. A reader that lacks the tag, as after a rollback, raises an error for
+that form, but returns any other unknown list as if it were the value.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ The value is restored from the original payload. generated.py handles values tha
 _CLASS_OF_MEMBER: Final = ".__objclass__"
 """The suffix after each member name in an enum's class path, as in "shop:Currency.EUR.__objclass__".
 
-It records the member's name in a path that release 0.3.0 can still resolve to the class.
+It records the member's name in a path that still resolves to the class.
 """
 
 _Fallback = Callable[[], Any]
@@ -96,10 +96,13 @@ class TooLarge(LocalProtocolError):
 class DetailLevel(Enum):
     """How much of a value a snapshot contains."""
 
-    RELEASE_0_3 = auto()
-    """The form that release 0.3.0 stored, for comparison with its hashes."""
+    BASIC = auto()
+    """Omits a model's extra fields, a time's zone and fold, and the additional data in subclasses of built-in types.
+
+    A step's ``digest`` and some stored fingerprints are hashes of this form.
+    """
     DATA = auto()
-    """Adds the data that release 0.3.0 omitted. Used for hashing; an OrderedDict still equals a dict."""
+    """Adds the data that BASIC omits. Used for hashing; an OrderedDict still equals a dict."""
     TYPES = auto()
     """Adds the types that another process can restore. A warning is logged for any other type."""
     COPY = auto()
@@ -118,7 +121,7 @@ class SnapshotEncoder:
     false, the value is stored as its base type where possible, and is otherwise rejected.
 
     With ``lists_computed``, an instance's snapshot ends with the names of its attributes that are not fields, if it has
-    any. A model's then lists its unset private attributes. Earlier releases ignore both.
+    any. A model's then lists its unset private attributes. Stored snapshots may lack both.
     Only branches have them, because other snapshots are hashed.
     """
 
@@ -140,7 +143,7 @@ class SnapshotEncoder:
         self._reusable: dict[int, tuple[object, Payload, int, int]] = {}
         self._items = self._text_bytes = self._repeated_items = 0
         self.has_more_data = False
-        """Whether a DetailLevel.DATA snapshot differs from the release 0.3.0 snapshot."""
+        """Whether a DetailLevel.DATA snapshot differs from the DetailLevel.BASIC snapshot."""
         self.omitted: list[tuple[Any, list[Any]]] = []
         """The payload's unsupported values, each with its placeholder in the snapshot."""
 
@@ -206,7 +209,7 @@ class SnapshotEncoder:
                     private,
                     sorted(value.model_fields_set),
                 ]
-                if value.__pydantic_extra__ and self._detail is not DetailLevel.RELEASE_0_3:
+                if value.__pydantic_extra__ and self._detail is not DetailLevel.BASIC:
                     self.has_more_data = True
                     snapshot.append(self._encode_attributes(value.__pydantic_extra__))
                 return self._append_names_of_model(snapshot, value)
@@ -217,12 +220,12 @@ class SnapshotEncoder:
             snapshot = ["instance", name, attributes]
             if has_names and (len(attributes) > len(fields) or hasattr(kind, "__post_init__")):
                 snapshot += [{}, list(fields)]  # the form of a model; see _check_not_renamed
-            if subclasses.find_builtin_base(kind) is None or self._detail is DetailLevel.RELEASE_0_3:
+            if subclasses.find_builtin_base(kind) is None or self._detail is DetailLevel.BASIC:
                 return self._append_computed(snapshot, fields)
             self.has_more_data = True  # the dataclass is also a dict or another built-in type
         if self._is_payload and kind not in SCALAR_TYPES:
             return self._omit(value)
-        if self._detail is DetailLevel.RELEASE_0_3:
+        if self._detail is DetailLevel.BASIC:
             return self._encode_builtin(value)
         return (
             self._encode_subclass_data(value)
@@ -315,7 +318,7 @@ class SnapshotEncoder:
         snapshot: Payload
         if isinstance(value, datetime):
             snapshot = ["datetime", value.isoformat(), key, value.fold]
-        elif (key or value.fold) and self._detail is not DetailLevel.RELEASE_0_3:
+        elif (key or value.fold) and self._detail is not DetailLevel.BASIC:
             self.has_more_data = True
             snapshot = ["zoned_time", [value.isoformat(), key, value.fold]]
         else:
@@ -713,7 +716,7 @@ def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
 
     A rename is suspected if the snapshot contains a field that the class no longer has.
     """
-    # Release 0.3.0 did not record which attributes are fields, and __post_init__ can set others.
+    # A snapshot may not record which attributes are fields, and __post_init__ can set others.
     stored = state[2] if state[2:] else () if hasattr(kind, "__post_init__") else state[0]
     fields = _get_field_defaults(kind)
     for old in stored:

@@ -13,7 +13,6 @@ from raftcoord.admin.jobs import HomeDatabases
 from raftcoord.config import Config
 from raftcoord.databases import schema
 from raftcoord.databases.session import execute
-from raftcoord.steps import tables
 from raftcoord.steps.home import Home
 from raftcoord.steps.states import Job
 from raftcoord.steps.store import Store
@@ -119,6 +118,5 @@ def make_old_tables(shop: Shop, kept: int = 0) -> None:
     with closing(new_home(shop)) as home:
         store = home.open()
         for each in schema.MIGRATIONS[kept:]:
-            pool = store._journal if each.table == tables.STEPS else store._home
-            with closing(pool.acquire()[0]) as session:
+            with closing(store._get_pool(each.table).acquire()[0]) as session:
                 execute(session, f"ALTER TABLE {store.prefix}{each.table} DROP COLUMN {each.name}")

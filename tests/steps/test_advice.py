@@ -93,9 +93,9 @@ def test_lookup_that_ignores_key_keeps_only_committed_charge(
     assert (provider.paid, f"charge-{len(provider.charges)}" in provider.refunded) == ([950], False)
 
 
-@pytest.mark.parametrize("is_legacy", [False, True])
+@pytest.mark.parametrize("lacks_source", [False, True])
 def test_giving_up_lost_commit_keeps_charge_and_lets_retry_run(
-    shop: Shop, provider: Provider, cli: Cli, is_legacy: bool
+    shop: Shop, provider: Provider, cli: Cli, lacks_source: bool
 ) -> None:
     def work(tx: Attempt) -> None:
         shop.spend(tx)
@@ -105,7 +105,7 @@ def test_giving_up_lost_commit_keeps_charge_and_lets_retry_run(
     shop.client.run(work, key="lost")
     for name in (tables.CLAIMS, tables.KEYS):
         shop.orders.sql(f"DELETE FROM {shop.store.prefix}{name}")
-    if is_legacy:
+    if lacks_source:
         shop.store.steps.update("1 = 1", source=None)
     shop.pass_time(3600)
     advice = held(shop)[1]
@@ -133,7 +133,7 @@ def test_step_that_may_have_committed_is_undone_only_by_retry(
     shop: Shop, provider: Provider, cli: Cli, command: str, paid: list[int]
 ) -> None:
     buy(shop, Crash)
-    shop.store.steps.update("1 = 1", state="held", owner="")  # as the merge of release 0.3's journals leaves it
+    shop.store.steps.update("1 = 1", state="held", owner="")  # as a merge of two journal files leaves it
     assert "`raftcoord job retry ID` or give it up" in cli("job", "release", "--all", "-y")
     cli("job", *command.split(), held(shop)[0], "-y")
     assert (shop.run_worker(), provider.paid) == ([], paid)

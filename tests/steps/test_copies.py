@@ -309,7 +309,7 @@ def test_undo_of_step_without_source_requires_local_commit_record(
     shop.pass_time(3600)
     if is_lost or shop.orders.kind == "sqlite":
         assert (provider.paid, shop.problems()) == ([5], HELD[:1])
-        assert "may have taken the step back" in shop.steps()[0].last_error
+        assert "may have been rolled back" in shop.steps()[0].last_error
     else:
         assert (provider.paid, shop.problems()) == ([], [])
 

@@ -164,7 +164,7 @@ def test_argument_class_distinguishes_calls(define: Factory) -> None:
 def test_renumbered_enum_member_keeps_its_name(define: Factory, base: type, number: int, name: str) -> None:
     old = define(base, "Currency", "EUR USD")
     stored = dump(old(number))
-    _, path, value = msgpack.unpackb(bytes.fromhex(stored))  # as release 0.3.0 reads it
+    _, path, value = msgpack.unpackb(bytes.fromhex(stored))
     kind = reduce(lambda owner, part: vars(owner)[part], path.split(":")[1].split("."), sys.modules[__name__])
     assert (kind, value) == (old, number)
     define(base, "Currency", "CHF EUR USD")

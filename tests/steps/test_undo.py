@@ -109,7 +109,7 @@ def test_undo_with_expired_key_needs_operator(shop: Shop, provider: Provider, ha
     tries: list[None] = []
     provider.after["refund"] = lambda: (tries.append(None), throw(OSError("500")))
     fail_after_charge(shop)
-    if not has_time:  # as release 0.3.0 leaves the row
+    if not has_time:  # as in a row of table version 1
         shop.store.steps.update("1 = 1", undo_ms=None)
     shop.pass_time(23 * HOUR_S)
     shop.pass_time(HOUR_S - 300)
@@ -209,7 +209,7 @@ def test_operator_retry_skips_lookup_backoff(shop: Shop, provider: Provider) -> 
     fail_once(provider.hooks, "charge", TimeoutError())
     fail_after_charge(shop, charge_with_lookup)
     assert HomeDatabases([shop.store], {}).retry(provider.calls) == 1
-    assert shop.steps()[0].settled_ms < shop.store.now_ms() + 2 * HOUR_S * 1000  # release 0.3.0 pauses until then
+    assert shop.steps()[0].settled_ms < shop.store.now_ms() + 2 * HOUR_S * 1000
 
 
 def crash_after_two_charges(shop: Shop) -> None:

@@ -152,7 +152,7 @@ def test_typed_payload_keeps_its_extra_fields() -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "released"),
+    ("one", "other", "basic"),
     [
         (
             payout("JPY"),
@@ -164,10 +164,10 @@ def test_typed_payload_keeps_its_extra_fields() -> None:
         (time(9, tzinfo=BERLIN), time(9, tzinfo=ZoneInfo("Asia/Tokyo")), ["time", "09:00:00"]),
     ],
 )
-def test_fingerprints_include_current_and_legacy_hash(one: object, other: object, released: object) -> None:
+def test_fingerprints_include_full_and_basic_hash(one: object, other: object, basic: object) -> None:
     new, old = values.fingerprints(one)
     assert new not in values.fingerprints(other)
-    assert old == values.digest(msgpack.packb(released).hex())
+    assert old == values.digest(msgpack.packb(basic).hex())
 
 
 def test_fingerprint_is_unchanged_if_only_a_type_was_lost() -> None:
