@@ -182,6 +182,14 @@ def test_commands_show_the_sql_and_alter_nothing(shop: Shop, cli: Cli) -> None:
 
 
 @SQLITE
+def test_doctor_without_nodes_shows_the_sql_once(shop: Shop) -> None:
+    make_old_tables(shop)
+    rows = databases.check_database(new_home(shop).resources[0], wall_ms, has_nodes=False).rows
+    assert [row.check for row in rows if "ADD COLUMN" in row.what + row.fix] == ["tables"]
+    assert [row.verdict for row in rows if row.check == "work"] == [Severity.ERROR]
+
+
+@SQLITE
 def test_task_in_plain_session_migrates_its_table(shop: Shop, provider: Provider) -> None:
     make_old_tables(shop)
     client = shop.new_client(resources={"orders": shop.orders.url})

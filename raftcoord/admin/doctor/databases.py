@@ -35,6 +35,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.resolver.owed_work import read_owed_work
 from raftcoord.steps import setup
+from raftcoord.steps.migration import NotMigrated
 
 LOGIN: Final = "login"
 RECHECK_DELAY_S: Final = 1.0
@@ -165,6 +166,9 @@ def _check_work(session: DriverSession, resource: ResourceConfig) -> Iterator[Ro
         yield Row(subject, "tables", Severity.WARNING, "there are no tables for keys, steps and tasks", INIT_COMMAND)
     try:
         counts, late = read_owed_work(resource)
+    except NotMigrated:  # the row "tables" has the SQL
+        yield Row(subject, "work", Severity.ERROR, "overdue work was not checked, because the tables need a migration")
+        return
     except (ConfigError, Unavailable) as error:
         yield Row(subject, "work", Severity.ERROR, f"overdue work was not checked: {error}")
         return
