@@ -127,9 +127,6 @@ def relay_messages(url: str) -> list[OutboxMessage]:
 def test_interrupted_commit_is_finished_and_its_messages_are_sent(
     commit: str, kind: str, directory: Path, request: pytest.FixtureRequest
 ) -> None:
-    if (commit, kind) == ("4e3fdea", "sqlite"):
-        reason = "the resolver cannot read a SQLite branch that is stored as statements instead of rows"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
     url = load_database(request, directory / "resources", kind, has_branch=True)
     config = add_resources(directory, {kind: url})
     assert query(url, "SELECT * FROM orders") == [(1, "Zoë")]
