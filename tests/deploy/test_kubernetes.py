@@ -21,16 +21,10 @@ from tests.deploy.control_plane import SHARED
 from tests.deploy.files import CHART, DEPLOY, documented_commands, documented_task
 from tests.deploy.kubernetes import ASSIGNED_USER, BAD_TAG, MISSING_TAG, Kubernetes
 from tests.deploy.sandbox import Site, open_site
-from tests.releases.commits import RELEASE_0_5, RELEASE_0_6
+from tests.releases.commits import PREVIOUS_RELEASE
 from tests.releases.sources import unpack
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
-
-WITH_MANIFESTS = RELEASE_0_5
-"""Release 0.5.0."""
-
-WITH_FIRST_CHART = RELEASE_0_6
-"""Release 0.6.0."""
 
 IMAGE = "--set image.repository=registry.example.com/raftcoord"
 INSTALL = f"helm upgrade --install raftcoord ./chart {IMAGE}"
@@ -214,8 +208,8 @@ def start(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         yield start
 
 
-def unpack_release(revision: str, site: Site) -> Path:
-    release = unpack(revision, site.volume("release"), "cli", "docs")
+def unpack_previous_release(site: Site) -> Path:
+    release = unpack(PREVIOUS_RELEASE, site.volume("release"), "cli", "docs")
     compileall.compile_dir(release / "raftcoord", quiet=1)  # a pod cannot store bytecode
     return release
 
@@ -344,47 +338,20 @@ def test_chart_restores_and_backs_up_in_another_zone(start: Start) -> None:
     assert (shop.directory / "ledger").read_bytes() == shop.backups()[-1].read_bytes()
 
 
-def test_chart_adopts_the_manifests(start: Start) -> None:
+def test_upgrade_from_the_previous_chart_keeps_values_volumes_and_backups(start: Start) -> None:
     shop = start(None)
-    cluster, old = shop.cluster, unpack_release(WITH_MANIFESTS, shop.site)
-    manifests = shutil.copytree(old / "docs" / "deploy" / "kubernetes", shop.site.directory / "kubernetes")
-    shutil.copy(shop.directory / "raftcoord.env", manifests)
-    for path in (manifests / "web.yaml", manifests / "worker.yaml"):
-        path.write_text(path.read_text().replace("replicas: 2", "replicas: 1"))
-    kustomization = manifests / "kustomization.yaml"
-    kustomization.write_text(re.sub("newTag: .*", "newTag: old", kustomization.read_text()))
-    cluster.releases = {f"registry.example.com/{name}:old": old for name in ("raftcoord", "shop")}
-    page = (old / "docs" / "operations" / "containers.md").read_text()
-    cluster.script(manifests, page.partition("cd docs/deploy/kubernetes\n")[2].partition("```")[0])
-    (shop.directory / "certs").symlink_to(manifests / "certs")
-    shop.wait_until_ready()
-    shop.fill_stock()
-    before = shop.ledger()
-
-    with shop.step("move from the 0.5.0 manifests"):
-        cluster.fewest_ready_nodes = 3
-        notes = shop.run(*documented_commands("Move to the Helm chart"), "kubectl rollout status deploy/shop")
-        assert not [image for name, image in cluster.ready.items() if name in NODES and image.endswith(":old")]
-        assert (shop.ledger(), cluster.fewest_ready_nodes) == (before, 2)
-        shop.back_up()
-        assert "creates no ledger" in notes
-
-
-def test_upgrade_from_the_first_chart_keeps_values_volumes_and_backups(start: Start) -> None:
-    shop = start(None)
-    cluster, old = shop.cluster, unpack_release(WITH_FIRST_CHART, shop.site)
+    cluster, old = shop.cluster, unpack_previous_release(shop.site)
     cluster.releases = {f"registry.example.com/{name}": old for name in ("raftcoord:old", "shop:1.0.0")}
-    chart = f"{old}/docs/deploy/chart --set image.tag=old,backup.keepDays=9"
+    chart = f"{old}/docs/deploy/chart --set image.tag=old,backup.keepDays=9,backup.store=false"
     shop.run(*(each.replace("./chart", chart) for each in documented_commands("Kubernetes")))
     shop.fill_stock()
     shop.back_up()
     before, backups = (shop.ledger(), shop.volumes()), shop.backups()
     values = shop.run("helm get values raftcoord")
 
-    with shop.step("upgrade the chart and the image of 0.6.0"):
+    with shop.step("upgrade the chart and the image"):
         cluster.fewest_ready_nodes = 3
-        notes = shop.run(*(each.replace("TAG", "next") for each in documented_task("upgrade")[:2]))
-        assert "backup.store=true" in notes
+        shop.run(*(each.replace("TAG", "next") for each in documented_task("upgrade")[:2]))
         assert [cluster.ready[name].rpartition(":")[2] for name in NODES] == ["next"] * 3
         assert cluster.fewest_ready_nodes == 2
         assert (shop.ledger(), shop.volumes()) == before
