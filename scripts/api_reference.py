@@ -190,7 +190,8 @@ def _declaration(member: doc.Doc[Any]) -> str:
     if not isinstance(member, doc.Function | doc.Class):
         return ""
     if inspect.isfunction(member.obj) and member.obj.__code__.co_qualname.startswith("make_blocking."):
-        method = getattr(import_module("raftcoord").AsyncClient, member.name)  # the derived method has no source
+        root = import_module("raftcoord")  # the derived method has no source
+        method = getattr(root.AsyncClient, member.name, None) or getattr(root.AsyncAdmin, member.name)
         return without_await(_declaration(doc.Function(member.modulename, member.name, method, member.taken_from)))
     try:
         if not member.obj.__module__.startswith("raftcoord"):

@@ -234,7 +234,7 @@ class Step(_Registered, Generic[_P, _R]):
         return self.function, self._undo, self._lookup and inspect.unwrap(self._lookup)
 
     def _digest(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-        """Return the argument hash that release 0.3.0 uses to recognize a repeated call."""
+        """Return the hash for the column ``digest``, by which similar steps are found."""
         return values.fingerprints(self._bind_arguments(args, kwargs))[-1]
 
     def _is_same_call(self, stored: str, new: str) -> bool:
