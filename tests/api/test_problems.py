@@ -6,6 +6,7 @@ from typing import Any
 
 from raftcoord import Unavailable, limits
 from raftcoord.api.problems import Problem, ProblemKind, ReportRequest, find_problems
+from tests.support.statuses import IDLE_NODE
 
 SILENT_MS = limits.REPORT_SILENT_MS
 
@@ -16,9 +17,7 @@ def report(name: str, ago_ms: int = 100, reporter: str = "a", **said: Any) -> di
 
 def node(*reports: dict[str, Any], uptime_s: float = 300.0, **said: Any) -> dict[str, Any]:
     """Build a minimal node status."""
-    about = {"resources": ["ledger"], "participants": [], "absent": [], "uptime_s": uptime_s}
-    usage = {"open": 1, "open_max": 100, "instances": 0, "instances_max": 50, "max_connections": 100}
-    return {**about, "connections": usage, "absent_with_commits": [], "reports": list(reports), **said}
+    return {**IDLE_NODE, "resources": ["ledger"], "uptime_s": uptime_s, "reports": list(reports), **said}
 
 
 def only(*nodes: dict[str, Any]) -> Problem:

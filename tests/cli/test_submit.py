@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcoord import InDoubt, State, TxId
-from raftcoord._internal.abort_reasons import LOST_REASON
+from raftcoord import State, TxId
+from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON
+from raftcoord.errors import DecisionLost
 from raftcoord.rpc import codes
 from raftcoord_cli.main import main
 from tests.cli.sample_input import CONFIG, PAY
@@ -33,15 +34,15 @@ def test_only_explicit_txid_is_in_doubt_after_recovery(
     txid: str | None,
     exit_code: int,
 ) -> None:
-    node.answers["submit"] = lambda method, params: codes.to_rpc(InDoubt(TxId(params[0]), LOST_REASON))
-    node.answers["resolve"] = [int(State.FORGOTTEN), LOST_REASON, "", 3, 7]
+    node.answers["submit"] = lambda method, params: codes.to_rpc(DecisionLost(TxId(params[0]), LOST_REASON))
+    node.answers["resolve"] = [int(State.FORGOTTEN), LOST_REASON, "", 3, 7, None, LOST_CODE]
     result = submit(tmp_path, node, *(["--txid", txid] if txid else []))
     assert result.exit_code == exit_code, result.output
     assert ("nothing was attempted" in result.output) is (txid is None)
 
 
 def test_json_output_includes_abort_cause(tmp_path: Path, node: ScriptedNode) -> None:
-    node.answers["submit"] = aborted("[sold-out] there is no tea", "bank-a")
+    node.answers["submit"] = [*aborted("[sold-out] there is no tea", "bank-a"), "voted-no", "sold-out"]
     result = submit(tmp_path, node, "-o", "json")
     assert result.exit_code == 3
     found = json.loads(result.stdout)

@@ -22,6 +22,7 @@ from raftcoord.types import State, TxId
 from raftcoord_cli import backup, bench, certs, doctor, drill, lab, lock, participant, reports, resource, txn
 from raftcoord_cli.tables import Column, PrintedTable
 from raftcoord_cli.view import ClusterView
+from tests.support.statuses import IDLE_NODE
 
 CLI = Path(txn.__file__).parent
 WIDTHS = range(40, 201)
@@ -318,7 +319,7 @@ def test_control_characters_in_cells_are_escaped() -> None:
 
 def test_status_uses_newest_membership() -> None:
     status = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 0, "running": 0}
-    rest = {"uptime_s": 1.0, "participants": [], "peers": {}, "damages": 0}
+    rest = {**IDLE_NODE, "uptime_s": 1.0, "peers": {}, "damages": 0}
     before = [{"name": "n1", "voter": True}, {"name": "n2", "voter": True}]
     statuses = {
         "n1": {**status, **rest, "epoch": 3, "members": before[:1]},
@@ -341,7 +342,7 @@ def test_status_uses_newest_membership() -> None:
 
 def test_status_suggests_starting_stopped_member() -> None:
     status = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 0, "running": 0, "epoch": 3}
-    rest = {"uptime_s": 1.0, "participants": [], "peers": {}, "damages": 0}
+    rest = {**IDLE_NODE, "uptime_s": 1.0, "peers": {}, "damages": 0}
     members = [{"name": name, "voter": True} for name in ("n1", "n2")]
     answers = {"n1": {**status, **rest, "members": members}, "n2": Unavailable("no"), "n3": Unavailable("no")}
     assert "next: raftcoord node start n2 (on its machine); raftcoord doctor" in render_lines(
@@ -353,7 +354,7 @@ def test_status_suggests_starting_stopped_member() -> None:
 
 def test_status_shows_age_of_oldest_open_decision() -> None:
     status = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 1, "running": 0}
-    rest = {"uptime_s": 1.0, "participants": [], "peers": {}, "damages": 0, "wall_ms": 50_000}
+    rest = {**IDLE_NODE, "uptime_s": 1.0, "peers": {}, "damages": 0, "wall_ms": 50_000}
     shown = render_lines(
         ClusterView("demo", {"n1": {**status, **rest, "oldest_open_ms": 9_000}, "n2": {**status, **rest}}).render(), 200
     )
@@ -368,6 +369,7 @@ def test_status_shows_age_of_oldest_open_decision() -> None:
 
 def test_status_escapes_untrusted_text() -> None:
     status = {
+        **IDLE_NODE,
         "role": "leader",
         "term": 7,
         "commit_index": 9,

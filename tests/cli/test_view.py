@@ -25,7 +25,7 @@ def test_wait_for_leader_timeout_explains_each_unreachable_node(
     async def nodes(timeout: float) -> Any:
         return {name: Unavailable("connection refused") for name in ("n1", "n2")}
 
-    client: Any = SimpleNamespace(nodes=nodes)
+    client: Any = SimpleNamespace(admin=SimpleNamespace(nodes=nodes))
     local: Any = SimpleNamespace(pid={"n1": 4711}.get)
     with pytest.raises(Unavailable) as refused:
         asyncio.run(view.wait_for_leader(client, write_local_config(tmp_path), local))

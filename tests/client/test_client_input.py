@@ -80,7 +80,7 @@ def test_invalid_input_is_rejected_before_sending(
         async with cluster(1) as nodes:
             async with client_of(nodes) as client:
                 with pytest.raises(LocalProtocolError) as caught:
-                    await getattr(client, method)(**given)
+                    await getattr(client.admin if method == "transactions" else client, method)(**given)
                 assert says in str(caught.value)
             assert not nodes[0].asked
             assert not nodes[0].conns

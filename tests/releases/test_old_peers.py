@@ -1,6 +1,6 @@
 """Real clients, participants and nodes of other releases meet those of this one.
 
-A process that is refused must show the remedy. See ``raftcoord/_internal/releases.py`` for what each role can detect.
+A process that is refused must show the remedy. The rules are in ``raftcoord/_internal/releases.py``.
 """
 
 from __future__ import annotations

@@ -27,6 +27,7 @@ from tests.databases.connections import ON_MYSQL
 from tests.databases.prepared_branches import leave, prepare, set_join_flag
 from tests.resolver.sweeps import Look
 from tests.support.shell import Ended, raftcoord
+from tests.support.statuses import IDLE_NODE
 
 
 def with_drivers(*drivers: str) -> Any:
@@ -93,7 +94,7 @@ def test_old_foreign_branch_is_reported(order: Order, looking: Look, monkeypatch
     assert resolver.resource.tally.left_alone
     report = resolver.resource.report("0" * 32)
     assert report is not None
-    node = {"resources": ["stock"], "participants": [], "absent": [], "uptime_s": 1}
+    node = {**IDLE_NODE, "resources": ["stock"], "uptime_s": 1}
     (problem,) = find_problems({"n1": {**node, "reports": [ReceivedReport(report, 0).encode()]}})
     assert problem.kind is ProblemKind.LEFT_PREPARED
     assert problem.what.startswith("1 branch has been prepared in stock")

@@ -251,8 +251,7 @@ class ParticipantCalls:
     async def finish(self, names: tuple[str, ...], seconds: float) -> None:
         """Wait until these participants have applied the outcome. An undecided transaction is aborted.
 
-        Raises LocalProtocolError if the node is too old to support the request. Raises another RaftcoordError on
-        timeout.
+        Raises a RaftcoordError on timeout.
         """
         await self._requests.ask(operations.FINISH, self._txid, names, seconds=seconds)
         self._finished.update(names)

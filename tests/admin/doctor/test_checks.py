@@ -30,6 +30,7 @@ from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.storage.directory import file_system_type
 from raftcoord.types import NodeName
 from tests.admin.doctor.rows import having, lacking, run, troubles
+from tests.support.statuses import IDLE_NODE
 
 HOUR_MS = 3_600_000
 POSTGRESQL_SETTINGS = {
@@ -185,7 +186,7 @@ def test_different_retentions_are_reported() -> None:
 
 
 def told(role: str = "follower", applied: int = 10, **more: Any) -> dict[str, Any]:
-    about = {"version": __version__, "peers": {}, "commit_index": 10, "cluster": "aa", "participants": [], **more}
+    about = {"version": __version__, "peers": {}, "commit_index": 10, "cluster": "aa", **IDLE_NODE, **more}
     return {"role": role, "term": 3, "applied_index": applied, "uptime_s": 60.0, **about}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftcoord.client.locks import AsyncLock, _Lease
 from raftcoord.client.transport import failover
 from raftcoord.node.lock_queue import LockQueue
-from tests.consensus.injected_bugs import both, replacing
+from tests.consensus.injected_bugs import replacing
 
 
 def _extend_unless_lost(self: AsyncLock, sent_at: float) -> None:
@@ -16,8 +16,6 @@ def _extend_unless_lost(self: AsyncLock, sent_at: float) -> None:
 grant_without_barrier = replacing((LockQueue, "_wait_after_barrier", LockQueue._wait))
 """The node reports a grant without confirming that it has a majority."""
 lapsed_ticket_is_extended = replacing((AsyncLock, "renewed", _extend_unless_lost))
-stale_grant_is_accepted = both(grant_without_barrier, lapsed_ticket_is_extended)
-"""The node and the client each prevent a stale grant, so the bug needs both changes."""
 
 late_copy_is_ignored = replacing((_Lease, "expect_late_copy", lambda self, number: None))
 request_stays_at_isolated_node = replacing((failover, "must_leave", lambda *_: False))

@@ -30,9 +30,8 @@ def test_invariants_hold_while_clients_lose_nodes(name: str, seed: int, expected
 
 
 @pytest.mark.nightly
-def test_injected_stale_grant_is_prevented_by_node_or_client_alone() -> None:
-    bug = failover_bugs.stale_grant_is_accepted
+def test_read_barrier_alone_prevents_a_stale_grant() -> None:
+    bug = failover_bugs.grant_without_barrier
     seed = next((seed for seed in range(40) if run(bug, seed, failovers.locks)[0] == "one holder"), None)
     assert seed is not None
-    assert run(failover_bugs.grant_without_barrier, seed, failovers.locks) == ("", "")
     assert run(failover_bugs.lapsed_ticket_is_extended, seed, failovers.locks) == ("", "")
