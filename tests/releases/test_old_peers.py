@@ -21,12 +21,17 @@ from raftcoord.config import Config
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from tests.releases.commits import RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, RELEASE_0_12, RELEASE_0_13
 from tests.releases.node_of_a_release import MODULE, choose
 from tests.releases.sources import ROOT, python_of, unpack
 from tests.support.until import until
 
 pytestmark = [pytest.mark.real_start, pytest.mark.cluster, pytest.mark.slow("it starts processes of two releases")]
+
+RELEASE_0_6 = "35106629"
+RELEASE_0_7 = "7180de2a"
+RELEASE_0_8 = "ec4f9613"
+RELEASE_0_12 = "e283da60"
+RELEASE_0_13 = "df398f54"
 
 THIS = "this release"
 NAMES = {
