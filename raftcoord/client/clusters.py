@@ -64,7 +64,7 @@ class _ClustersBase(Generic[_C]):
 
     def _identify(self) -> dict[str, object]:
         """Return what identifies this object in a job's hash; see steps/own_objects.py."""
-        return {"names": self.names}
+        return {"names": self.names, "<configs>": self._configs}
 
     def name_for(self, key: str) -> str:
         """Return the name of the cluster that ``key`` maps to.

@@ -108,9 +108,11 @@ class ResourceConfig:
     def _identify(self) -> dict[str, object]:
         """Return what identifies this resource in a job's hash; see steps/own_objects.py."""
         try:
-            return {"name": self.name, "<location>": self.location()}
+            url = Url.parse(self.url())
         except ConfigError:  # the URL uses a variable that is not set
             return {"name": self.name}
+        options = tuple(each for each in url.query.split("&") if "pass" not in each.partition("=")[0])
+        return {"name": self.name, "<location>": self.location(), "<user>": url.user, "<options>": options}
 
     def database(self) -> Database:
         """Return the kind of database. Raises ConfigError."""

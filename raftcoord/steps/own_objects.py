@@ -1,8 +1,8 @@
 """Represents raftcoord's own objects among the values that a step or task has captured.
 
 Their private state differs between processes and between releases, so it must not become part of a job's identity. An
-object is represented by the result of its method ``_identify``, or else by its public attributes. Jobs store a hash of
-that result, so its keys and values are a stored format.
+object is represented by the result of its method ``_identify``, or else by its public attributes. The attributes that
+the application has added count too. Jobs store a hash of these, so the result of ``_identify`` is a stored format.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import dis
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache, cached_property
+from functools import cache
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -52,7 +52,7 @@ def get_parts(value: Any, *, with_public: bool) -> dict[str, Any]:
     parts: dict[str, Any] = {}
     if with_public or not hasattr(kind, "_identify"):
         parts |= {name: each for name, each in attributes.items() if not name.startswith("_")}
-    if any(base is not object and not is_own(base) for base in kind.__mro__):
+    if hasattr(kind, "_identify") or any(base is not object and not is_own(base) for base in kind.__mro__):
         own_names = _list_own_attributes(kind)
         parts |= {name: each for name, each in attributes.items() if name not in own_names}
     with suppress(AttributeError):  # the method is missing, or the object is still being initialized
@@ -67,12 +67,12 @@ def _is_own_module(name: object) -> bool:
 
 @cache
 def _list_own_attributes(kind: type) -> frozenset[str]:
-    """Return the attributes that raftcoord's base classes of ``kind`` declare or assign."""
+    """Return the attributes that raftcoord's classes among the bases of ``kind`` declare or assign."""
     names: set[str] = set()
     for base in filter(is_own, kind.__mro__):
         names |= {*vars(base), *getattr(base, "__annotations__", ())}
         for member in vars(base).values():
-            function = member.func if type(member) is cached_property else member
+            function = member.__func__ if type(member) is classmethod else member
             if type(function) is FunctionType:
                 names.update(_iter_assigned_attributes(function.__code__))
     return frozenset(names)

@@ -77,9 +77,9 @@ def define_with_resources(client: Any) -> Any:
     return notify
 
 
-def make_config(name: str, more: str = "") -> Config:
-    nodes = "nodes: [{name: n1, peer: '127.0.0.1:1', client: '127.0.0.1:2'}]"
-    return Config.parse(f"cluster: {name}\ndata_dir: data\n{nodes}\n{more}")
+def make_config(name: str, port: int = 2) -> Config:
+    nodes = f"nodes: [{{name: n1, peer: '127.0.0.1:1', client: '127.0.0.1:{port}'}}]"
+    return Config.parse(f"cluster: {name}\ndata_dir: data\n{nodes}")
 
 
 def make_stock(account: str) -> Stock:
@@ -96,22 +96,39 @@ def make_client(name: str) -> Client:
     return Client.from_config(make_config(name))
 
 
+def make_client_with_url(url: str) -> Client:
+    return Client.from_config(make_config("shop"), resources={"orders": url})
+
+
+def make_merchants_client(merchant: str) -> Client:
+    client = make_client("shop")
+    client.merchant = merchant
+    return client
+
+
 OBJECTS: dict[str, Callable[[str], Any]] = {
     "client": make_client,
     "asynchronous client": lambda name: AsyncClient.from_config(make_config(name)),
-    "client of another database": lambda name: Client.from_config(
-        make_config("shop"), resources={"orders": f"sqlite:///{name}.db"}
-    ),
+    "client of another database": lambda name: make_client_with_url(f"sqlite:///{name}.db"),
     "client of another address": lambda name: Client.from_addresses([f"127.0.0.1:{ord(name[0])}"]),
+    "client of another cluster with the same name": lambda name: Client.from_config(make_config("shop", ord(name[0]))),
+    "client of another user": lambda name: make_client_with_url(f"postgresql://{name}@127.0.0.1:1/orders"),
+    "client of another schema": lambda name: make_client_with_url(
+        f"postgresql://127.0.0.1:1/orders?options=-csearch_path%3D{name}"
+    ),
+    "application's attribute on a client": make_merchants_client,
     "method of a client": lambda name: make_client(name).submit,
     "admin": lambda name: make_client(name).admin,
     "lock": lambda name: make_client("shop").lock(name),
     "config": make_config,
+    "config with the same name": lambda name: make_config("shop", ord(name[0])),
     "clusters": lambda name: Clusters([make_config(name)]),
     "outcome": lambda name: raftcoord.Outcome(raftcoord.TxId.new(1, bytes(10)), False, name, 1, 1),
     "participant": lambda name: Stock(name, "sqlite:///stock.db"),
     "attribute of a participant's subclass": make_stock,
     "participant with an adapter": lambda name: Stock(name, SqlAlchemyDatabase(sessionmaker(make_engine("stock")))),
+    "participant of another database": lambda name: Stock("stock", f"sqlite:///{name}-stock.db"),
+    "adapter": lambda name: SqlAlchemyDatabase(sessionmaker(make_engine(name))),
     "accounts": lambda name: SqliteParticipant(f"{name}.db"),
     "attached engine": lambda name: attach(make_engine(name), "orders"),
     "session": lambda name: Session(attach(make_engine(name), "orders"), client=make_client("shop")),
@@ -159,8 +176,7 @@ def test_attaching_an_engine_keeps_its_hash() -> None:
 
 
 def test_new_password_keeps_the_hash_of_a_client() -> None:
-    urls = [f"postgresql://app:{password}@127.0.0.1:1/orders" for password in ("old", "new")]
-    clients = [Client.from_config(make_config("shop"), resources={"orders": url}) for url in urls]
+    clients = [make_client_with_url(f"postgresql://app:{each}@127.0.0.1:1/orders") for each in ("app", "new")]
     assert compute_hash(clients[0]) == compute_hash(clients[1])
 
 
