@@ -10,6 +10,8 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftcoord.errors import ConfigError
+
 RELEASE: Final = "0.13.0"
 """The release of this code. The installed metadata can be missing, or belong to a release that was installed later."""
 
@@ -33,6 +35,10 @@ _REQUIRED_FIELDS: Final[Mapping[str, Mapping[str, object]]] = {
     "participant": PARTICIPANT_FIELDS,
     "node": {"handles_isolation": True},
 }
+
+
+class NodeTooOld(ConfigError):
+    """The node runs a release that this client cannot work with."""
 
 
 def is_too_old(release: object) -> bool:

@@ -139,7 +139,7 @@ def describe_overdue_work(
         return (
             f"The resolver has not been able to check the {work.name} in {branch} for {age}.",
             f"Overdue work there is not reported.{error}",
-            "Grant its user SELECT on the tables rc_*, or end the lock on them. Then check:",
+            "Remove that cause. Its user needs SELECT on the tables rc_*, and a lock on them must end. Then check:",
             "raftcoord status",
         )
     one, many, rest = _MESSAGE_TEMPLATES[work.kind]

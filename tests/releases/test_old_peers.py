@@ -23,6 +23,7 @@ from raftcoord.processes import commands
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.releases.node_of_a_release import MODULE, choose
 from tests.releases.sources import ROOT, python_of, unpack
+from tests.support.shell import Shell
 from tests.support.until import until
 
 pytestmark = [pytest.mark.real_start, pytest.mark.cluster, pytest.mark.slow("it starts processes of two releases")]
@@ -168,6 +169,16 @@ def test_client_refuses_old_node_without_waiting(install: Install, tmp_path: Pat
                 tx.call("bank", [])
         with pytest.raises(ConfigError, match=refusal):
             asyncio.run(ask_asynchronously())
+
+
+def test_commands_advise_an_upgrade_of_an_old_node(install: Install, tmp_path: Path) -> None:
+    with run_nodes(tmp_path, install(RELEASE_0_12)) as cluster:
+        for command in (["status"], ["doctor"], ["up", "-d"]):
+            ended = Shell(cluster.config).run(*command)
+            shown = " ".join((ended.stdout + ended.stderr).split())
+            assert ended.code != 0
+            assert "too old" in shown
+            assert not [each for each in ("raftcoord restore", "raftcoord recover", "up -d") if each in shown]
 
 
 def test_participant_refuses_old_node(install: Install, tmp_path: Path) -> None:
