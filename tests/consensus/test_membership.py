@@ -413,7 +413,7 @@ def test_legacy_data_with_other_node_list_is_refused(file: tuple[str, ...], tmp_
         await cluster.decided("n1")
         await cluster.stop()
         downgrade_to_format_2(cluster.config.node(N1).data_dir, cluster.config.cluster, "n1")
-        with pytest.raises(ConfigError, match="in which the nodes were n1, n2, n3; nothing was changed"):
+        with pytest.raises(ConfigError, match="when the nodes were n1, n2, n3; nothing was changed"):
             await cluster.start("n1", config=config_with_nodes(cluster.config, *file))
         cluster.nodes.pop("n1")
         cluster.dbs.pop("n1").close()

@@ -1,4 +1,4 @@
-"""The cause of an abort follows from the recorded decision, for every release."""
+"""The cause of an abort that is stored without one follows from its reason."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import pytest
 from raftcoord import AbortCause, Aborted, Outcome, TxId
 from raftcoord._internal.abort_reasons import (
     deadlock_reason,
+    infer_cause,
     lock_timeout_reason,
     no_vote_reason,
     not_connected_reason,
@@ -41,12 +42,14 @@ RECORDED = [
 
 
 @pytest.mark.parametrize(("reason", "branch", "cause"), RECORDED)
-def test_outcome_and_error_expose_abort_cause(reason: str, branch: str, cause: AbortCause) -> None:
-    outcome = Outcome(TXID, False, reason, 1, 2, branch or None)
-    assert outcome.cause is cause
+def test_cause_of_stored_abort_follows_from_its_reason(reason: str, branch: str, cause: AbortCause) -> None:
+    assert infer_cause(reason, branch or None) is cause
+
+
+def test_error_has_the_cause_of_its_outcome() -> None:
     with pytest.raises(Aborted) as raised:
-        outcome.raise_if_aborted()
-    assert raised.value.cause is cause
+        Outcome(TXID, False, "sold out", 1, 2, "bank", AbortCause.VOTED_NO).raise_if_aborted()
+    assert raised.value.cause is AbortCause.VOTED_NO
 
 
 def test_commit_has_no_cause() -> None:

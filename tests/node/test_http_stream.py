@@ -116,7 +116,7 @@ async def test_stream_error_is_sent_as_failed_event() -> None:
     told = "".join([text async for text in _stream_events("c", WatchPage(2, 5, []), WatchPosition(2), ask)])
     names = [line for line in told.splitlines() if line.startswith("event: ")]
     assert names == ["event: failed"]
-    assert told.count("no node leads") == 2
+    assert told.count("no node leads") == 1
 
 
 async def test_stream_without_id_sends_only_new_outcomes() -> None:

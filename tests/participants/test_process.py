@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.participants.__main__ import main
+from raftcoord.bank.__main__ import main
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import State, TxId
 from tests.participants.fake_node import FakeNode, listening

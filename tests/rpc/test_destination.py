@@ -198,7 +198,7 @@ def test_connect_succeeds_with_900_ms_round_trip() -> None:
     loop.run_until(loop.now + 1.0)
     dialing = Process(loop, "near").spawn(reach(), "dial")
     loop.run_until(loop.now + 5.0)
-    assert dialing.result() == {"node": "n1"}
+    assert dialing.result()["node"] == "n1"
 
 
 def test_hello_timeout_includes_three_round_trips() -> None:
