@@ -12,7 +12,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.databases import drivers
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import execute
-from raftcoord.participants import database, managed
+from raftcoord.participants import managed, sql_requests
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare, Request
 from raftcoord.types import TxId, Vote
@@ -78,7 +78,7 @@ def _serve(participant: Faulty, requests: Sequence[Request]) -> list[Any]:
 def run_faults(url: str, driver: str, functions: list[str]) -> dict[str, Any]:
     """Return the replies, calls and stored data of each scenario. Each outcome is sent twice."""
     logging.disable()
-    database.GROUP_COMMIT_S = 60.0  # a busy machine ends groups early
+    sql_requests.GROUP_COMMIT_S = 60.0  # a busy machine ends groups early
     managed._NEWEST_FIRST_S = 0.0  # keeps the order of the requests after a failure
     Database.synchronous_driver = lambda self: next(each for each in self.drivers if each.name == driver)
     numbers = count()

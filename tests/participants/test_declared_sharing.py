@@ -9,7 +9,7 @@ import pytest
 
 from raftcoord._internal.env import wall_ms
 from raftcoord.databases import drivers
-from raftcoord.participants import database
+from raftcoord.participants import database, sql_requests
 from raftcoord.participants.interface import Commit, Prepare
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
@@ -45,7 +45,7 @@ class Deposits(database.DatabaseParticipant):
 
 def prepare_three(url: str, attributes: dict[str, bool]) -> int:
     """Return the number of transactions that the requests have used."""
-    database.GROUP_COMMIT_S = 60  # a busy machine ends groups early
+    sql_requests.GROUP_COMMIT_S = 60  # a busy machine ends groups early
     with closing(type("Declared", (Deposits,), attributes)("deposits", url)) as participant:
         replies = participant.run([Prepare(TxId.new(), amount, wall_ms() + 60_000) for amount in (1, 2, 4)])
     return len({vote.result["transaction"] for _, vote in replies})

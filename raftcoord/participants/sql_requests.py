@@ -1,0 +1,409 @@
+"""The path of a request through a participant's SQL database, from BEGIN to COMMIT.
+
+A request writes its branch's row, calls the user's function in a savepoint, and commits both. Several requests can
+share the transaction. A request that is alone first tries its write, which is sent with BEGIN, and reads the row only
+if that write finds an unexpected state. The requests of a group read their rows first, with one query.
+"""
+
+from __future__ import annotations
+
+import abc
+import logging
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import scrub_error
+from raftcoord.core.participant import Action, BranchState, state_without_record
+from raftcoord.databases.failures import is_driver_error, transient_cause, unwrap_error
+from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.participants import votes
+from raftcoord.participants.connection_check import (
+    DatabaseNotReady,
+)
+from raftcoord.participants.connections import (
+    CommitUnconfirmed,
+    ThreadSessions,
+)
+from raftcoord.participants.dispatch import Replies
+from raftcoord.participants.interface import (
+    Abort,
+    AlreadyCommitted,
+    Commit,
+    NotPrepared,
+    ParticipantFailed,
+    Prepare,
+    Reply,
+    Request,
+    failure_of,
+)
+from raftcoord.participants.local_transaction import SAVEPOINT, LocalTransaction, OwnRow
+from raftcoord.participants.managed import (
+    GROUP_COMMIT_S,
+    ManagedParticipant,
+    TransactionEnded,
+    clock_ms,
+    outcome_transition,
+    vote_from_record,
+)
+from raftcoord.participants.orm import QueryInterrupted, is_accepted
+from raftcoord.participants.outages import error_chain
+from raftcoord.participants.pending import MissingRow
+from raftcoord.participants.records import Records
+from raftcoord.participants.stored import StoredBranch
+from raftcoord.participants.votes import VoteNo
+from raftcoord.types import TxId, Vote, VoteKind
+
+_log: Final = logging.getLogger("raftcoord.participants")
+_READ_AHEAD_MAX: Final = 32
+"""The maximum number of branches that one query reads."""
+_VIOLATION_CODES: Final = ("23", "SQLITE_CONSTRAINT")
+"""The prefixes of the error codes for a violated constraint. MariaDB has no deferred constraints."""
+_FOREIGN_KEY_CODES: Final = ("23503", "SQLITE_CONSTRAINT_FOREIGNKEY")
+_TRIGGER_CODES: Final = ("P0", "45")
+"""The prefixes for PL/pgSQL's own errors, and for user-defined exceptions."""
+
+
+class _ConcurrentChange(Exception):
+    """Another instance of the participant has changed the branch's row since this instance read it."""
+
+
+def _is_outdated_plan(error: Exception) -> bool:
+    """Return whether a migration has changed the result columns of a statement that the driver has prepared.
+
+    psycopg discards such statements after its own rollback, but not after ours. A retry replaces the connection.
+    The SQLSTATE only means "not supported". The name of PostgreSQL's routine identifies the error.
+    """
+    cause = unwrap_error(error)
+    of_psycopg = getattr(getattr(cause, "diag", None), "source_function", None)
+    of_asyncpg = getattr(cause, "server_source_function", None)
+    return "RevalidateCachedQuery" in (of_psycopg, of_asyncpg)
+
+
+def _may_be_outdated_statement(session: DriverSession, error: Exception) -> bool:
+    """Return whether a function may have failed because a prepared statement has kept its types through a migration.
+
+    Almost any SQLSTATE is possible. Constraints and triggers are left out, because they refuse orders all day.
+    """
+    codes = [str(getattr(each, "sqlstate", None) or "") for each in error_chain(error) if is_driver_error(each)]
+    if any(code.startswith((*_VIOLATION_CODES, *_TRIGGER_CODES)) for code in codes):
+        return False
+    return bool(codes) or session.is_failed()
+
+
+class _BranchRows:
+    """Reads the rows of the requests in one local transaction, each at most once.
+
+    Another instance may change a row after it was read. The request's write then fails with a transient error.
+    ``expected`` is how many of the requests the transaction will probably serve.
+    """
+
+    def __init__(
+        self, local: LocalTransaction, records: Records, batch: Sequence[Request], retention_ms: int, expected: int
+    ) -> None:
+        self.is_alone = len(batch) == 1
+        self.first_read_at = math.inf
+        """When the first query returned."""
+        self._local = local
+        self._records = records
+        self._batch = batch
+        self._retention_ms = retention_ms
+        self._expected = expected
+        self._served = 0
+        self._found: dict[TxId, tuple[BranchState, str]] = {}
+
+    def read(self, request: Request) -> tuple[BranchState, str]:
+        """Return the state and stored text of the current request's branch. The query also reads ahead."""
+        if request.txid not in self._found:
+            count = min(max(self._served, self._expected) + 1, _READ_AHEAD_MAX)  # slow functions end a group early
+            txids = [each.txid for each in self._batch[self._served : self._served + count]]
+            with self._local.round_trip() as ahead:
+                self._found = self._records.find_all(self._local.session, txids, clock_ms(), self._retention_ms, ahead)
+            self._local.discard_snapshot()
+            self.first_read_at = min(self.first_read_at, monotonic())
+        return self._found[request.txid]
+
+    def finish(self, request: Request) -> None:
+        """Move on to the next request. If that has the same txid, it reads the row again."""
+        self._found.pop(request.txid, None)
+        self._served += 1
+
+
+class SqlRequests(ManagedParticipant):
+    """Serves requests in a local transaction. database.py adds the connections, the batches and the interface."""
+
+    _sessions: ThreadSessions
+    _last_group_size = 1
+
+    @abc.abstractmethod
+    def _run_branch_work(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
+        """Run the branch's work and return its result.
+
+        The same local transaction also records the branch as prepared.
+        """
+
+    @abc.abstractmethod
+    def _apply_outcome(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+        """Commit or undo the branch's work, in the same local transaction that records the outcome."""
+
+    @abc.abstractmethod
+    def _pause_groups_after_conflict(self, error: BaseException) -> None:
+        """Stop grouping requests for a while, if a deadlock or a lock timeout has led to ``error``."""
+
+    @property
+    def _records(self) -> Records:
+        records = Records(self._name)
+        cluster = self._current_call.cluster
+        return records.for_cluster(cluster) if cluster else records
+
+    # -- the transaction ------------------------------------------------------------------------------------------
+
+    def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
+        """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed.
+
+        A group that violates a deferred constraint gets no replies, because the error does not identify the request.
+        """
+        local = LocalTransaction(session, max(map(self._time_limit_s, batch)), self._ended_by)
+        with session.hold_writes(local.is_rolled_back):
+            try:
+                return self._commit(local, batch, self._serve_requests(local, batch))
+            except Exception as error:
+                local.keep_committed_work()
+                if local.own_row is not None and not isinstance(error, CommitUnconfirmed):  # that COMMIT was ours
+                    self._sessions.run_after_failure(partial(self._report_if_committed, local.own_row, error))
+                raise
+
+    def _report_if_committed(self, row: OwnRow, error: Exception, session: DriverSession) -> None:
+        """Log an error if a failed call has committed. A retry would find its work recorded, and report success."""
+        if row.is_visible(session):
+            _log.error(
+                "transaction %s: %s of participant %s has committed by itself, so it is not called again, and its "
+                "later writes may be lost. Check this transaction's data, and remove commit, `with connection:`, "
+                "executescript and DDL from the function",
+                row.request.txid,
+                self._functions[type(row.request)],
+                self._name,
+                exc_info=error,
+            )
+
+    def _serve_requests(self, local: LocalTransaction, batch: Sequence[Request]) -> Replies:
+        rows = _BranchRows(local, self._records, batch, self._retention_ms, self._last_group_size)
+        replies: Replies = []
+        for request in batch:
+            try:
+                if isinstance(request, Prepare):
+                    replies.append((request, self._serve_prepare(local, request, rows)))
+                else:
+                    replies.append((request, self._serve_outcome(local, request, rows)))
+            except Exception as error:
+                if rows.is_alone or isinstance(error, TransactionEnded) or self._is_transient(local.session, error):
+                    raise
+                raise TransactionEnded(request, failure_of(self, request, error)) from None
+            rows.finish(request)
+            if monotonic() >= rows.first_read_at + GROUP_COMMIT_S:  # BEGIN may have waited for a lock
+                break
+        self._last_group_size = len(replies)
+        return replies
+
+    def _commit(self, local: LocalTransaction, batch: Sequence[Request], replies: Replies) -> Replies:
+        """Commit the work of the requests in ``replies``, and return the replies that hold afterwards."""
+        session = local.session
+        if session.commit_through_orm is not None and not is_accepted(replies[0][1]):
+            session.commit_through_orm = None  # the ORM's commit listeners must not run
+        try:
+            local.commit(max(self._time_limit_s(request) for request, _ in replies))
+        except SqlError as error:
+            is_violation = error.code.startswith((*_VIOLATION_CODES, *_TRIGGER_CODES))
+            if not is_violation or not any(isinstance(each, Prepare) for each in batch):
+                raise
+            execute(session, "ROLLBACK")  # SQLite leaves the transaction open
+            if len(batch) > 1:
+                return []
+            vote = self._vote_after_violation(error)
+            return [(batch[0], MissingRow(vote) if error.code in _FOREIGN_KEY_CODES else vote)]
+        for request in local.kept:
+            if not isinstance(request, Abort):
+                state = BranchState.PREPARED if isinstance(request, Prepare) else BranchState.COMMITTED
+                self._sessions.check.record_commit(self._records, request.txid, state)
+        for request, reply in replies:
+            if isinstance(reply, Vote) and reply.kind is VoteKind.YES:
+                self._prepared_cache.add(request.txid)
+            elif reply is None:
+                self._prepared_cache.discard(request.txid)
+        return replies
+
+    # -- one request ----------------------------------------------------------------------------------------------
+
+    def _serve_prepare(self, local: LocalTransaction, request: Prepare, rows: _BranchRows) -> Vote:
+        """Insert the branch's row and run its work, unless the prepare is repeated, invalid or late."""
+        is_probably_new = rows.is_alone and self._is_probably_new(local.session, request)
+        if not is_probably_new and (vote := self._repeat_vote(local, request, rows)) is not None:
+            return vote
+        try:
+            stored, payload = self._new_branch(request)
+        except Exception as error:  # the payload may have been valid for an earlier request, whose vote counts
+            vote = self._repeat_vote(local, request, rows)
+            return self._vote_after_error(local.session, error) if vote is None else vote
+        is_visible = None
+        if is_probably_new:
+            with local.round_trip(SAVEPOINT) as ahead:
+                is_visible = self._records.add_if_new(local.session, request.txid, clock_ms(), stored.text, ahead)
+        if is_visible is None:
+            if (vote := self._repeat_vote(local, request, rows)) is not None:
+                return vote
+            if request.deadline_ms <= clock_ms():
+                return votes.late_vote()
+            with local.round_trip(SAVEPOINT) as ahead:
+                is_visible = self._records.add_marked(local.session, request.txid, clock_ms(), stored.text, ahead)
+        local.own_row = OwnRow(request, is_visible)
+        if request.deadline_ms <= clock_ms():  # the write may have waited for a lock, or for a pooler's connection
+            local.roll_back(request)
+            return votes.late_vote()
+        return self._run_and_vote(local, request, stored, payload)
+
+    def _is_probably_new(self, session: DriverSession, request: Prepare) -> bool:
+        """Return whether to insert the branch's row without reading it first."""
+        now_ms = clock_ms()
+        if request.deadline_ms <= now_ms or request.txid in self._prepared_cache:
+            return False
+        if state_without_record(request.txid, b"", now_ms, self._retention_ms) is BranchState.EXPIRED:
+            return False
+        return not session.has_early_snapshot  # there, the insert's search would lock a range of txids
+
+    def _repeat_vote(self, local: LocalTransaction, request: Prepare, rows: _BranchRows) -> Vote | None:
+        """Return the vote that follows from the branch's record, or None if the branch is new."""
+        state, text = rows.read(request)
+        vote = vote_from_record(request, state, text)
+        if vote is not None and vote.kind is VoteKind.YES:
+            self._touch_branch(local, request.txid, state)
+        return vote
+
+    def _run_and_vote(self, local: LocalTransaction, request: Prepare, stored: StoredBranch, payload: Any) -> Vote:
+        """Run the work of a branch whose row was just inserted, and end its savepoint."""
+        try:
+            returned = self._run_branch_work(local.session, request, payload)
+            if returned is not None:
+                stored = self._with_result(stored, returned)
+        except QueryInterrupted as error:
+            raise TransactionEnded(request, self._vote_after_interruption(error)) from None
+        except Exception as error:
+            vote = self._vote_after_error(local.session, error)
+            is_suspect = _may_be_outdated_statement(local.session, error)
+            self._roll_back_after_error(local, request, error)
+            if is_suspect:  # after an error in the second phase, the connection is replaced anyway
+                local.session.discard_prepared_statements()
+            return vote
+        writes = []
+        if stored.result and local.session.binds_values:  # a deferred statement cannot have parameters
+            self._records.store_result(local.session, request.txid, stored.text)
+        elif stored.result:
+            writes.append(self._records.store_result_sql(request.txid, stored.text))
+        local.release(request, writes)
+        return Vote.yes(stored.plain_result())
+
+    def _serve_outcome(self, local: LocalTransaction, request: Commit | Abort, rows: _BranchRows) -> Reply:
+        """End the branch's row and apply the outcome, unless the branch is not prepared."""
+        _, final = outcome_transition(request, BranchState.PREPARED)
+        ended = None
+        if rows.is_alone and local.session.at_once:  # otherwise, reading first takes no more round trips
+            with local.round_trip(SAVEPOINT) as ahead:
+                ended = self._records.end_and_read(local.session, request.txid, final, clock_ms(), ahead)
+        if ended is None:
+            state, text = rows.read(request)
+            if state is not BranchState.PREPARED:
+                return self._answer_unprepared(local, request, state)
+            with local.round_trip(SAVEPOINT) as ahead:
+                is_visible = self._records.end_marked(local.session, request.txid, final, clock_ms(), ahead)
+            if is_visible is None:
+                raise _ConcurrentChange
+        else:
+            text, is_visible = ended
+        local.own_row = OwnRow(request, is_visible)
+        self._apply_outcome(local.session, request, StoredBranch.parse(text))
+        local.release(request)
+        return None
+
+    def _answer_unprepared(self, local: LocalTransaction, request: Commit | Abort, state: BranchState) -> Reply:
+        """Return the reply to an outcome whose branch is finished or unknown. No function is called."""
+        try:
+            action, after = outcome_transition(request, state)
+        except (NotPrepared, AlreadyCommitted) as error:
+            return error
+        if action is Action.TOMBSTONE:
+            with local.round_trip() as ahead:
+                self._records.add(local.session, request.txid, after, clock_ms(), "", ahead)
+        elif action is Action.DONE:
+            self._touch_branch(local, request.txid, state)
+        return None
+
+    def _touch_branch(self, local: LocalTransaction, txid: TxId, state: BranchState) -> None:
+        """Rewrite the branch's row, so that the next commit waits for the standby.
+
+        This is needed before a reply is repeated, because the original commit may not have been replicated.
+        """
+        with local.round_trip() as ahead:
+            if not self._records.touch(local.session, txid, state, ahead):
+                raise _ConcurrentChange
+
+    # -- errors ---------------------------------------------------------------------------------------------------
+
+    def _roll_back_after_error(self, local: LocalTransaction, request: Prepare, error: Exception) -> None:
+        """Undo the work of a function that raised ``error``. Raises TransactionEnded if its savepoint is gone."""
+        try:
+            local.roll_back(request)
+        except TransactionEnded:
+            cause = next(filter(is_driver_error, error_chain(error)), None)
+            if cause is None:
+                raise
+            # The database may have rolled back, as SQLite does after RAISE(ROLLBACK) or on a full disk.
+            text = scrub_error(cause).partition("\n")[0]
+            why = (
+                f"{self._functions[Prepare]} of participant {self._name} failed with {type(cause).__name__}: {text}. "
+                "Its whole transaction was ended, by that error or by a commit or rollback in the function"
+            )
+            raise TransactionEnded(request, ParticipantFailed(why)) from None
+
+    def _vote_after_error(self, session: DriverSession, error: Exception) -> Vote:
+        """Return the no vote for ``error``. Raise the error instead if it affects the whole transaction."""
+        if not isinstance(error, VoteNo) and (
+            isinstance(error, TransactionEnded) or self._is_transient(session, error)
+        ):
+            raise error
+        self._pause_groups_after_conflict(error)  # the function may have caught the database's error
+        if isinstance(error, VoteNo):
+            return votes.refusal_vote(error, self._name)
+        return votes.failure_vote(self._functions[Prepare], self._name, error)
+
+    def _vote_after_interruption(self, error: QueryInterrupted) -> Vote:
+        """Return the no vote for the function's own exception, unless that is only a bare timeout."""
+        cause = self._unwrap_group(error.__cause__) if isinstance(error.__cause__, Exception) else error
+        if isinstance(cause, VoteNo):
+            return votes.refusal_vote(cause, self._name)
+        return votes.failure_vote(self._functions[Prepare], self._name, error if type(cause) is TimeoutError else cause)
+
+    def _vote_after_violation(self, error: SqlError) -> Vote:
+        """Return the same no vote for a deferred constraint or trigger as for an immediate one."""
+        if error.code.startswith(_TRIGGER_CODES):
+            return votes.failure_vote(self._functions[Prepare], self._name, error)
+        return Vote.no(scrub_error(error.text) or f"participant {self._name} gave no reason")
+
+    def _ended_by(self, request: Request, error: SqlError) -> TransactionEnded:
+        """Return the exception for a function whose savepoint cannot be ended."""
+        why = (
+            f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
+            f"continued after an error ({error}): remove commit, rollback and `with connection:` from the "
+            "function, and let deadlocks and other errors that end the transaction propagate"
+        )
+        return TransactionEnded(request, ParticipantFailed(why))
+
+    def _is_transient(self, session: DriverSession, error: Exception) -> bool:
+        """Return whether a retry may succeed."""
+        if isinstance(error, TransactionEnded | ParticipantFailed):
+            return False
+        is_known = isinstance(
+            error, _ConcurrentChange | CommitUnconfirmed | DatabaseNotReady | SqlError | ConnectionLost
+        )
+        return is_known or transient_cause(error) is not None or _is_outdated_plan(error) or session.is_closed()
