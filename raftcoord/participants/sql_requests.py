@@ -3,6 +3,9 @@
 A request writes its branch's row, calls the user's function in a savepoint, and commits both. Several requests can
 share the transaction. A request that is alone first tries its write, which is sent with BEGIN, and reads the row only
 if that write finds an unexpected state. The requests of a group read their rows first, with one query.
+
+Unless the class declares that it locks its rows, the transaction first takes the lock of the participant's instances
+(databases/instance_lock.py).
 """
 
 from __future__ import annotations
@@ -10,22 +13,27 @@ from __future__ import annotations
 import abc
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
+from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import scrub_error
 from raftcoord.core.participant import Action, BranchState, state_without_record
 from raftcoord.databases.failures import is_driver_error, transient_cause, unwrap_error
+from raftcoord.databases.instance_lock import InstanceLock
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession, execute
+from raftcoord.errors import LocalProtocolError
 from raftcoord.participants import votes
 from raftcoord.participants.connection_check import (
     DatabaseNotReady,
 )
 from raftcoord.participants.connections import (
     CommitUnconfirmed,
+    LockRefused,
+    OtherInstanceBusy,
     ThreadSessions,
 )
 from raftcoord.participants.dispatch import Replies
@@ -60,6 +68,10 @@ from raftcoord.types import TxId, Vote, VoteKind
 _log: Final = logging.getLogger("raftcoord.participants")
 _READ_AHEAD_MAX: Final = 32
 """The maximum number of branches that one query reads."""
+_LOCK_WAIT_MS_MAX: Final = 2_000
+"""The longest single wait for another instance. A stop or a sweep can run between two waits."""
+_LONG_WAIT_S: Final = 10.0
+"""How long requests wait for another instance before a warning is logged."""
 _VIOLATION_CODES: Final = ("23", "SQLITE_CONSTRAINT")
 """The prefixes of the error codes for a violated constraint. MariaDB has no deferred constraints."""
 _FOREIGN_KEY_CODES: Final = ("23503", "SQLITE_CONSTRAINT_FOREIGNKEY")
@@ -135,8 +147,21 @@ class _BranchRows:
 class SqlRequests(ManagedParticipant):
     """Serves requests in a local transaction. database.py adds the connections, the batches and the interface."""
 
+    locks_rows: ClassVar[bool] = False
+    """Whether your functions lock the rows that they check, so that several instances can run them at the same time.
+
+    By default, one function runs at a time across all instances. A ``concurrency`` above 1 implies True.
+    """
+
     _sessions: ThreadSessions
     _last_group_size = 1
+    _waiting_since: float | None = None
+    """When a wait for another instance first timed out, or infinity after the warning. None after a commit."""
+
+    def _check_class(self) -> None:
+        super()._check_class()
+        if not isinstance(self.locks_rows, bool):
+            raise LocalProtocolError(f"{type(self).__name__}.locks_rows must be True or False, got {self.locks_rows!r}")
 
     @abc.abstractmethod
     def _run_branch_work(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
@@ -159,6 +184,38 @@ class SqlRequests(ManagedParticipant):
         cluster = self._current_call.cluster
         return records.for_cluster(cluster) if cluster else records
 
+    # -- the lock -------------------------------------------------------------------------------------------------
+
+    def _choose_lock(self, limit_s: float) -> InstanceLock | None:
+        """Return the lock for a transaction whose functions have ``limit_s``, or None if it needs none."""
+        if self.locks_rows or self.concurrency > 1 or self._first_parameter != "connection":
+            return None
+        wait_ms = min(limit_s * 1000 - limits.LOCK_REFUSAL_MS, _LOCK_WAIT_MS_MAX)
+        return InstanceLock(self._name, max(round(wait_ms), 1))  # 0 would turn the limit off
+
+    def _serve_each(self, requests: Iterable[Request]) -> Replies:
+        """An outcome that waits for another instance has not failed. It gets no reply, and so stays in the queue."""
+        replies = super()._serve_each(requests)
+        if not self._current_branches.is_served:
+            return replies
+        return [
+            (request, reply)
+            for request, reply in replies
+            if isinstance(request, Prepare) or not isinstance(reply, OtherInstanceBusy)
+        ]
+
+    def _warn_of_long_wait(self) -> None:
+        if self._waiting_since is None:
+            self._waiting_since = monotonic()
+        elif monotonic() - self._waiting_since >= _LONG_WAIT_S:
+            self._waiting_since = math.inf
+            _log.warning(
+                "participant %s has waited over %g s for another of its instances, which is frozen or runs a slow "
+                "function. The requests continue when that function ends or reaches its time limit",
+                self._name,
+                _LONG_WAIT_S,
+            )
+
     # -- the transaction ------------------------------------------------------------------------------------------
 
     def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
@@ -166,15 +223,27 @@ class SqlRequests(ManagedParticipant):
 
         A group that violates a deferred constraint gets no replies, because the error does not identify the request.
         """
-        local = LocalTransaction(session, max(map(self._time_limit_s, batch)), self._ended_by)
+        limit_s = max(map(self._time_limit_s, batch))
+        local = LocalTransaction(session, limit_s, self._ended_by, self._choose_lock(limit_s))
         with session.hold_writes(local.is_rolled_back):
             try:
-                return self._commit(local, batch, self._serve_requests(local, batch))
+                replies = self._commit(local, batch, self._serve_requests(local, batch))
+            except LockRefused:
+                self._warn_of_long_wait()
+                raise
             except Exception as error:
                 local.keep_committed_work()
                 if local.own_row is not None and not isinstance(error, CommitUnconfirmed):  # that COMMIT was ours
+                    if (break_lock := session.make_lock_breaker()) is not None:
+                        self._sessions.run_after_failure(break_lock)
                     self._sessions.run_after_failure(partial(self._report_if_committed, local.own_row, error))
                 raise
+        self._waiting_since = None
+        try:
+            session.unlock()  # now, because an ORM's hooks can take any time
+        except (SqlError, ConnectionLost):  # the work is done, so only the session is lost
+            session.close()
+        return replies
 
     def _report_if_committed(self, row: OwnRow, error: Exception, session: DriverSession) -> None:
         """Log an error if a failed call has committed. A retry would find its work recorded, and report success."""

@@ -1,0 +1,31 @@
+"""The lock with which the instances of a participant run one function at a time.
+
+A transaction takes it before its snapshot, so that its function sees the commit of the previous holder.
+
+    PostgreSQL       an advisory lock of the transaction (postgresql/instance_lock.py)
+    MariaDB, MySQL   a named lock of the session, which is released after COMMIT (mariadb/instance_lock.py)
+    SQLite           the file's write lock, which every transaction takes anyway
+
+Where those are not enough, each transaction also writes the *lock row*, so that the server rolls back one that has
+missed another's commit. That row is in raftcoord_branches, under a name that no participant can have.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import NamedTuple
+
+
+class InstanceLock(NamedTuple):
+    """One transaction's request for the lock of ``participant``."""
+
+    participant: str
+    wait_ms: int
+
+    def digest(self, scope: str = "") -> str:
+        """Return 32 hex digits that identify the lock."""
+        return sha256(f"{scope}/{self.participant}".encode()).hexdigest()[:32]
+
+    def row_sql(self) -> str:
+        """Return the values of the lock row."""
+        return f"'#lock', '{self.digest()}', 'aborted', 0, ''"

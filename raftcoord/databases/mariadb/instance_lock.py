@@ -1,0 +1,62 @@
+"""SQL for the lock of a participant's instances in MariaDB and MySQL. See databases/instance_lock.py.
+
+The named lock is taken and released by assignments, which share the SET statements for the session's idle limit.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord.databases.instance_lock import InstanceLock
+
+OUT_OF_RANGE: Final = "1690"
+"""The error of ``require_sql``."""
+
+DROP_SNAPSHOT: Final = "IF @@in_transaction THEN COMMIT AND CHAIN; END IF"
+"""Discards the snapshot that an ORM's listener may have taken before the lock. MySQL lacks this statement."""
+
+_OWN_FRACTION: Final = "0.125"
+"""The fraction of a second that distinguishes raftcoord's statement limit from the user's."""
+
+
+def require_sql(condition: str) -> str:
+    """Return an assignment that fails unless ``condition`` is true. SIGNAL would need its own statement."""
+    return f"@raftcoord_check = ~0 + IF({condition}, 0, 1)"
+
+
+def name_sql(lock: InstanceLock, database: str) -> str:
+    """Return the lock's name as a literal. All databases of a server share these names."""
+    return f"_utf8mb4'raftcoord.{lock.digest(database)}'"
+
+
+def acquire_sql(name: str, wait_ms: int, *, is_mysql: bool) -> str:
+    """Return the assignment that takes the lock. MySQL waits only whole seconds."""
+    return require_sql(f"GET_LOCK({name}, {wait_ms // 1000 if is_mysql else wait_ms / 1000})")
+
+
+def release_sql(name: str) -> str:
+    return f"@raftcoord_check = RELEASE_LOCK({name})"
+
+
+def limit_statements_sql(limit_s: int, *, is_mysql: bool) -> tuple[str, str]:
+    """Return the assignments that set and remove a time limit for each statement, unless the user has set one.
+
+    The idle limit cannot end a frozen holder's session while its statement runs. MySQL can limit only queries.
+    """
+    if is_mysql:
+        setting = "@@session.max_execution_time"
+        own = f"{limit_s * 1000 + 125}"
+        template = "{0} = CAST(IF({0} = {1}, {2}, {0}) AS UNSIGNED)"
+    else:
+        setting = "@@session.max_statement_time"
+        own = f"{limit_s} + {_OWN_FRACTION}"
+        template = "{0} = IF({0} = {1}, {2}, {0})"
+    return template.format(setting, 0, own), template.format(setting, own, 0)
+
+
+def write_row_sql(lock: InstanceLock) -> str:
+    """Return the statement that replaces the named lock on Galera, whose locks are local to each node.
+
+    The row is a lock for the transactions on one node. Of two that overlap on different nodes, one is rolled back.
+    """
+    return f"INSERT INTO raftcoord_branches VALUES ({lock.row_sql()}) ON DUPLICATE KEY UPDATE at_ms = at_ms + 1"
