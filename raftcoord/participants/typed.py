@@ -1,8 +1,8 @@
 """Converts a client's payload to the participant's payload class.
 
-An invalid payload gets a no vote that names the field and the expected type. Values are not coerced: "7" is not
-accepted for 7. Only types that the wire format lacks, such as Decimal, are parsed from their form in values/plain.py.
-A class with an unsupported field type is refused when the participant is created.
+An invalid payload gets a no vote that names the field and the expected type, but not the value. An unknown field is
+invalid at every level. Values are not coerced: "7" is not accepted for 7. Only types that the wire format lacks, such
+as Decimal, are parsed from their form in values/plain.py. A class with an unsupported field type is refused.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from math import isfinite
 from typing import Any, Final
 from uuid import UUID
 
-from raftcoord._internal.sanitize import short_repr
 from raftcoord.errors import LocalProtocolError, did_you_mean
+from raftcoord.participants import invalid_payloads, unknown_fields
+from raftcoord.participants.invalid_payloads import describe_type, show_name
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload
 from raftcoord.values.plain import is_model, is_struct, to_plain
 
-__all__ = ["VoteNo", "make_payload_reader"]
+__all__ = ["UndefinedType", "VoteNo", "make_payload_reader"]
 
 _PRIMITIVE_CHECKS: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
     str: ("text", lambda value: type(value) is str),
@@ -56,53 +57,86 @@ Reader = Callable[[Payload, str], Any]
 """A function that converts a value. Its second argument is the value's path in the payload, for error messages."""
 
 
-def make_payload_reader(kind: type) -> Callable[[Payload], Any]:
+class UndefinedType(LocalProtocolError):
+    """An annotation of a payload's class names a type that does not exist, or not yet."""
+
+
+@dataclasses.dataclass
+class _Build:
+    """What the readers of one payload class share. ``known`` has the dataclass readers, for recursive types."""
+
+    is_lenient: bool
+    known: dict[type, Reader] = dataclasses.field(default_factory=dict)
+
+
+def make_payload_reader(kind: type, *, is_lenient: bool = False) -> Callable[[Payload], Any]:
     """Return a function that converts a payload to ``kind`` or raises VoteNo.
 
     ``kind`` is a dataclass, a pydantic model or a msgspec Struct. pydantic and msgspec do their own conversion. The
     fields of a dataclass can be str, int, float, bool, bytes, Decimal, UUID, datetime, date, time, enums, list[...],
     tuple[...], dict[str, ...], Literal[...], other dataclasses, models and Structs, and unions of these, such as ``str
     | None``. Raises LocalProtocolError for anything else.
+
+    With ``is_lenient``, models and Structs ignore unknown fields unless their classes forbid them.
     """
     if is_struct(kind):
-        return _make_struct_reader(kind)
+        return _make_struct_reader(kind, is_lenient=is_lenient)
     if is_model(kind):
-        return _make_model_reader(kind)
+        return _make_model_reader(kind, is_lenient=is_lenient)
     if not dataclasses.is_dataclass(kind):
         raise LocalProtocolError(
             f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct; decorate the class "
             "with @dataclass"
         )
-    read = _make_dataclass_reader(kind, {})
+    read = _make_dataclass_reader(kind, _Build(is_lenient))
     return lambda payload: read(payload, "")
 
 
-def _make_struct_reader(kind: Any) -> Callable[[Payload], Any]:
+def _make_undefined_error(kind: type, error: NameError) -> UndefinedType:
+    why = str(error).partition("\n")[0]
+    return UndefinedType(
+        f"a type in {kind.__name__} is not defined ({why}); define that type in the same module as the class"
+    )
+
+
+def _make_struct_reader(kind: Any, *, is_lenient: bool) -> Callable[[Payload], Any]:
     import msgspec
 
-    _require_unknown_fields_forbidden(
-        kind, kind.__struct_config__.forbid_unknown_fields, "forbid_unknown_fields=True after msgspec.Struct"
-    )
+    try:
+        info = msgspec.inspect.type_info(kind)
+    except NameError as error:
+        raise _make_undefined_error(kind, error) from None
+    except TypeError as error:
+        raise LocalProtocolError(f"msgspec cannot convert a payload to {kind.__name__}: {error}") from None
 
     def read(payload: Payload) -> Any:
         try:
-            return msgspec.convert(payload, kind, str_keys=True)
+            made = msgspec.convert(payload, kind, str_keys=True)
         except msgspec.ValidationError as error:
-            raise VoteNo(str(error)) from None
+            raise VoteNo(invalid_payloads.describe_msgspec_error(error, payload)) from None
+        if not is_lenient and (reason := next(unknown_fields.list_ignored_fields(info, payload), "")):
+            raise VoteNo(reason)
+        return made
 
     return read
 
 
-def _make_model_reader(kind: Any) -> Callable[[Payload], Any]:
+def _make_model_reader(kind: Any, *, is_lenient: bool) -> Callable[[Payload], Any]:
     from pydantic import ValidationError
 
-    _require_unknown_fields_forbidden(
-        kind, kind.model_config.get("extra") == "forbid", 'model_config = {"extra": "forbid"}'
-    )
+    try:
+        kind.model_rebuild(_parent_namespace_depth=0)  # it resolves forward references, if there are any
+    except NameError as error:
+        raise _make_undefined_error(kind, error) from None
+    if is_lenient:
+        validator = unknown_fields.ModelValidator(kind.model_validate, kind.model_validate_json)
+    else:
+        validator = unknown_fields.make_strict_validator(kind)
+    declared = unknown_fields.list_declared_names(kind)
 
     def validate(payload: Payload) -> Any:
         try:
-            return kind.model_validate(payload)
+            return validator.from_python(payload)
         except ValidationError as error:
             # A strict model accepts text for a Decimal only in JSON, and JSON has no binary data.
             try:
@@ -110,29 +144,20 @@ def _make_model_reader(kind: Any) -> Callable[[Payload], Any]:
             except TypeError:
                 if any(each["type"] not in _NON_WIRE_TYPE_ERRORS for each in error.errors()):
                     raise error from None
-                return kind.model_validate(payload, strict=False)
-            return kind.model_validate_json(text)
+                return validator.from_python(payload, strict=False)
+            return validator.from_json(text)
 
     def read(payload: Payload) -> Any:
         try:
             return validate(payload)
         except ValidationError as error:
-            wrong = (f"{'.'.join(map(str, each['loc'])) or 'the payload'}: {each['msg']}" for each in error.errors())
-            raise VoteNo("; ".join(wrong)) from None
+            raise VoteNo(invalid_payloads.describe_pydantic_error(error, payload, declared)) from None
 
     return read
 
 
-def _require_unknown_fields_forbidden(kind: type, is_strict: bool, what: str) -> None:
-    if not is_strict:
-        raise LocalProtocolError(
-            f"{kind.__name__} must reject unknown fields, so that misspelled names are detected; configure the class "
-            f"with {what}"
-        )
-
-
-def _make_reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
-    """Build the reader for a type annotation. ``known`` caches dataclass readers, which allows recursive types."""
+def _make_reader(kind: Any, where: str, build: _Build) -> Reader:
+    """Build the reader for a type annotation."""
     origin = typing.get_origin(kind)
     arguments = typing.get_args(kind)
     if kind in _PRIMITIVE_CHECKS:
@@ -142,27 +167,24 @@ def _make_reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
     if kind is Any:
         return lambda value, _: value
     if origin is typing.Literal:
-        return _make_primitive_reader(
-            f"one of {', '.join(map(repr, arguments))}",
-            lambda value: any(_is_strictly_equal(value, a) for a in arguments),
-        )
+        return _make_literal_reader(arguments)
     if origin in (typing.Union, types.UnionType):
-        return _make_union_reader([_make_reader(each, where, known) for each in arguments])
+        return _make_union_reader([_make_reader(each, where, build) for each in arguments])
     if origin is list:
-        return _make_list_reader(_make_reader(arguments[0], where, known))
+        return _make_list_reader(_make_reader(arguments[0], where, build))
     if origin is tuple and arguments:
         return _make_tuple_reader(
-            [_make_reader(each, where, known) for each in arguments if each is not ...], arguments[-1] is ...
+            [_make_reader(each, where, build) for each in arguments if each is not ...], arguments[-1] is ...
         )
     if origin is dict and arguments[0] is str:
-        return _make_dict_reader(_make_reader(arguments[1], where, known))
+        return _make_dict_reader(_make_reader(arguments[1], where, build))
     if isinstance(kind, type) and origin is None:
         if issubclass(kind, Enum):
             return _make_enum_reader(kind)
         if dataclasses.is_dataclass(kind):
-            return _make_dataclass_reader(kind, known)
+            return _make_dataclass_reader(kind, build)
         if is_model(kind) or is_struct(kind):
-            return _make_nested_reader(make_payload_reader(kind))
+            return _make_nested_reader(make_payload_reader(kind, is_lenient=build.is_lenient))
     raise LocalProtocolError(
         f"{where} has the type {kind!r}, which is not supported in a payload; use str, int, float, bool, bytes, "
         "Decimal, UUID, datetime, date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a "
@@ -177,7 +199,17 @@ def _is_strictly_equal(value: object, one: object) -> bool:
 def _make_primitive_reader(name: str, fits: Callable[[Any], bool]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if not fits(value):
-            raise VoteNo(f"{where or 'the payload'} must be {name}, not {short_repr(value)}")
+            found = "NaN or infinity" if type(value) is float and not isfinite(value) else describe_type(value)
+            raise VoteNo(f"{where or 'the payload'} must be {name}, not {found}")
+        return value
+
+    return read
+
+
+def _make_literal_reader(allowed: tuple[Any, ...]) -> Reader:
+    def read(value: Payload, where: str) -> Any:
+        if not any(_is_strictly_equal(value, each) for each in allowed):
+            raise VoteNo(f"{where or 'the payload'} must be one of {', '.join(map(repr, allowed))}")
         return value
 
     return read
@@ -190,7 +222,8 @@ def _make_text_reader(name: str, parse: Callable[[str], Any]) -> Reader:
                 parsed = parse(str(value))
                 if not isinstance(parsed, Decimal) or parsed.is_finite():
                     return parsed
-        raise VoteNo(f"{where or 'the payload'} must be {name}, not {short_repr(value)}")
+        found = "" if type(value) is str else f", not {describe_type(value)}"
+        raise VoteNo(f"{where or 'the payload'} must be {name}{found}")
 
     return read
 
@@ -206,7 +239,7 @@ def _make_enum_reader(kind: type[Enum]) -> Reader:
             with suppress(ValueError):
                 return kind(value)
         allowed = ", ".join(repr(sent) for sent, _ in members)
-        raise VoteNo(f"{where or 'the payload'} must be one of {allowed}, not {short_repr(value)}")
+        raise VoteNo(f"{where or 'the payload'} must be one of {allowed}")
 
     return read
 
@@ -225,7 +258,8 @@ def _make_tuple_reader(items: list[Reader], has_any_length: bool) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not list or not (has_any_length or len(value) == len(items)):
             length = "" if has_any_length else f" of {len(items)} items"
-            raise VoteNo(f"{where or 'the payload'} must be a list{length}, not {short_repr(value)}")
+            found = len(value) if type(value) is list else describe_type(value)
+            raise VoteNo(f"{where or 'the payload'} must be a list{length}, not {found}")
         return tuple(items[at % len(items)](each, f"{where}[{at}]") for at, each in enumerate(value))
 
     return read
@@ -247,7 +281,7 @@ def _make_union_reader(readers: list[Reader]) -> Reader:
 def _make_list_reader(item: Reader) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not list:
-            raise VoteNo(f"{where or 'the payload'} must be a list, not {short_repr(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be a list, not {describe_type(value)}")
         return [item(each, f"{where}[{number}]") for number, each in enumerate(value)]
 
     return read
@@ -256,21 +290,19 @@ def _make_list_reader(item: Reader) -> Reader:
 def _make_dict_reader(item: Reader) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not dict:
-            raise VoteNo(f"{where or 'the payload'} must be an object, not {short_repr(value)}")
-        return {key: item(each, f"{where}[{key!r}]") for key, each in value.items()}
+            raise VoteNo(f"{where or 'the payload'} must be an object, not {describe_type(value)}")
+        return {key: item(each, f"{where}[...]") for key, each in value.items()}  # a key is data
 
     return read
 
 
-def _make_dataclass_reader(kind: type, known: dict[type, Reader]) -> Reader:
-    if kind in known:
-        return known[kind]
+def _make_dataclass_reader(kind: type, build: _Build) -> Reader:
+    if kind in build.known:
+        return build.known[kind]
     try:
         hints = typing.get_type_hints(kind)
     except NameError as error:
-        raise LocalProtocolError(
-            f"a type in {kind.__name__} is not defined ({error}); define that type in the same module as the class"
-        ) from None
+        raise _make_undefined_error(kind, error) from None
     fields = [field for field in dataclasses.fields(kind) if field.init]
     readers: dict[str, Reader] = {}
     needed = [
@@ -283,11 +315,11 @@ def _make_dataclass_reader(kind: type, known: dict[type, Reader]) -> Reader:
         inside = f"{where}." if where else ""
         if type(value) is not dict:
             raise VoteNo(
-                f"{where or 'the payload'} must be an object with {', '.join(readers)}, not {short_repr(value)}"
+                f"{where or 'the payload'} must be an object with {', '.join(readers)}, not {describe_type(value)}"
             )
         for name in value:
             if name not in readers:
-                raise VoteNo(f"there is no field {short_repr(inside + str(name))}{did_you_mean(str(name), readers)}")
+                raise VoteNo(f"there is no field {inside + show_name(name)!r}{did_you_mean(str(name), readers)}")
         for name in needed:
             if name not in value:
                 raise VoteNo(f"the field {inside + name!r} is missing")
@@ -295,8 +327,16 @@ def _make_dataclass_reader(kind: type, known: dict[type, Reader]) -> Reader:
         try:
             return kind(**parsed)
         except (ValueError, TypeError) as error:  # raised by its __post_init__
-            raise VoteNo(str(error) or f"{where or 'the payload'} is refused by {kind.__name__}") from None
+            reason = _describe_refusal(kind, error, value)
+            raise VoteNo(reason or f"{where or 'the payload'} is refused by {kind.__name__}") from None
 
-    known[kind] = read  # registered before the field readers are built, because the type may be recursive
-    readers |= {field.name: _make_reader(hints[field.name], f"{kind.__name__}.{field.name}", known) for field in fields}
+    build.known[kind] = read  # registered before the field readers are built, because the type may be recursive
+    readers |= {field.name: _make_reader(hints[field.name], f"{kind.__name__}.{field.name}", build) for field in fields}
     return read
+
+
+def _describe_refusal(kind: type, error: Exception, sent: Payload) -> str:
+    """Describe the error that the constructor of a dataclass has raised."""
+    if type(error).__module__.startswith("pydantic_core") and hasattr(error, "errors"):
+        return invalid_payloads.describe_pydantic_error(error, sent, unknown_fields.list_declared_names(kind))
+    return invalid_payloads.mask_values(str(error), sent)

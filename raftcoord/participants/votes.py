@@ -67,6 +67,11 @@ def already_finished_vote(state: BranchState, txid: TxId) -> Vote:
     return Vote.no(table.refusal(state, txid), cause=cause)
 
 
+def describe_returned(value: object) -> str:
+    """Describe a function's unexpected return value, which may contain a part of the payload."""
+    return repr(value) if value is None or isinstance(value, bool) else f"a value of type {type(value).__name__}"
+
+
 def failure_vote(function: str, participant: str, error: Exception) -> Vote:
     """Return the no vote for a user function that raised ``error`` and was rolled back. Log unexpected errors."""
     text = scrub_error(error).partition("\n")[0]

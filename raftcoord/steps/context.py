@@ -83,7 +83,7 @@ def activate(stored: str | None) -> Iterator[None]:
     """Activate a serialized context. Raises LocalProtocolError if a required hook is missing."""
     failure: BaseException | None = None
     with ExitStack() as stack:
-        for name, is_required, value in values.load(stored) if stored else ():
+        for name, is_required, value in values.load(stored, is_for_job=True) if stored else ():
             if name in HOOKS:
                 stack.enter_context(call_blocking(HOOKS[name].restore, value, advice=_SYNC_ONLY_ADVICE))
             elif is_required:

@@ -160,7 +160,7 @@ class _Registered(DecoratedFunction):
         If a class has moved, this function's module is searched first. Raises DoesNotFit if the value is incompatible
         with the current classes.
         """
-        return values.load(text, near=self._identity.module)
+        return values.load(text, near=self._identity.module, is_for_job=True)
 
     def __repr__(self) -> str:
         return f"<{self._KIND} {self.name}>"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final
@@ -14,6 +15,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
 from raftcoord.values import modules
+from raftcoord.values.removed_fields import RemovedFields
 from raftcoord.values.snapshots import EXACT_LEAVES, DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
 
 _log: Final = logging.getLogger("raftcoord.values")
@@ -24,6 +26,8 @@ _FINGERPRINT_BYTES_MAX: Final = 1 << 30
 
 def dump(value: object, what: str, bytes_max: int) -> str:
     """Serialize ``value`` as hex. If it cannot be stored, raise a LocalProtocolError that names ``what``."""
+    with suppress(TooLarge):  # it may fit without the lists of its fields
+        return _pack(value, what, bytes_max, DetailLevel.TYPES, describes_fields=True)[0].hex()
     try:
         return _pack(value, what, bytes_max, DetailLevel.TYPES)[0].hex()
     except TooLarge:  # it may fit without the names of its classes
@@ -38,13 +42,15 @@ def dump(value: object, what: str, bytes_max: int) -> str:
     return packed.hex()
 
 
-def load(text: str, *, near: str = "") -> Any:
+def load(text: str, *, near: str = "", is_for_job: bool = False) -> Any:
     """Deserialize the result of ``dump``. Raises DoesNotFit if a class is missing or has changed.
 
-    The module ``near`` is searched first for classes that have moved.
+    The module ``near`` is searched first for classes that have moved. With ``is_for_job``, DoesNotFit is also raised if
+    a class lacks the field for a stored value.
     """
+    restorer = Restorer(near, on_removed=RemovedFields().check) if is_for_job else Restorer(near)
     try:
-        return Restorer(near).restore(_unpack(text), None)
+        return restorer.restore(_unpack(text), None)
     except DoesNotFit:
         raise
     except Exception as error:  # its message can contain the stored value
@@ -97,12 +103,16 @@ def importable_name(function: object) -> str:
     return f"{modules.get_import_name(str(getattr(named, '__module__', '')))}.{named.__qualname__}"
 
 
-def _pack(value: object, what: str, bytes_max: int, detail: DetailLevel) -> tuple[bytes, bool]:
+def _pack(
+    value: object, what: str, bytes_max: int, detail: DetailLevel, *, describes_fields: bool = False
+) -> tuple[bytes, bool]:
     """Serialize ``value``, and return (bytes, has_more_data).
 
     ``has_more_data`` is true if the bytes include data that ``DetailLevel.BASIC`` omits.
     """
-    snapshots = SnapshotEncoder(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
+    snapshots = SnapshotEncoder(
+        is_payload=False, purpose="", bytes_max=bytes_max, detail=detail, describes_fields=describes_fields
+    )
     try:
         packed = bytes(msgpack.packb(snapshots.encode(value)))
     except TooLarge as error:

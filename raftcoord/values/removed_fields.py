@@ -1,85 +1,81 @@
-"""Judges the stored fields of a branch that their classes no longer have, after a deploy or a rollback.
+"""Judges the stored fields of a branch or job that their classes no longer have, after a deploy or a rollback.
 
-    a given value    The caller has sent it, or ``reserve`` has returned it. The branch is finished with an error in the
-                     log. If the class has no place for the value, as with slots, the branch waits instead.
-    a default        The branch is finished. Unless the default is empty, a warning is logged.
+The branch or job waits, because the code that stored the value may have used it. There are two exceptions:
 
-An ordinary dataclass or model does not wait, because the rollback of a harmless field must finish its branches.
+    a default                Nobody has given the field, and it had its declared default.
+    a computed attribute     It never was a field, and is restored with the instance.
+
+A field counts as given if the caller of a participant has sent it, or if a pydantic model lists it as set. Other
+instances do not record that, so their fields count as given if they differ from the default. If a snapshot does not
+list the fields that had their default, only an empty value that was certainly not given counts as one.
 """
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Iterator
-from functools import cache, lru_cache
+from functools import cache
 from typing import Any, Final
 
-from raftcoord.types import Payload, TxId
-from raftcoord.values.snapshots import RemovedField, refuse_if_unrestorable
+from raftcoord.types import Payload
+from raftcoord.values.plain import is_model
+from raftcoord.values.snapshots import DoesNotFit, InstanceState, RemovedField, refuse_if_unrestorable
 
-_log: Final = logging.getLogger("raftcoord.participants")
 _EMPTY_COLLECTIONS: Final = (["dict"], ["frozenset"], ["list"], ["set"], ["tuple"])
 
 
 class RemovedFields:
-    """Collects the removed fields of one branch, while its payload and result are restored."""
+    """Provides the ``on_removed`` of a Restorer, which raises DoesNotFit if a value would be lost."""
 
     def __init__(self) -> None:
-        self._given: set[str] = set()
-        self._defaults: set[str] = set()
-        self.uncomputed: set[str] = set()
-        """See ``Restorer.uncomputed``."""
+        self.defaults: set[str] = set()
+        """The removed fields that had their default, if it is not empty. The first phase may have used it."""
+
+    def check(self, field: RemovedField) -> None:
+        """Judge a field of a result or of a job's arguments."""
+        state = InstanceState(*field.state)
+        is_listed = field.name in (state.listed or ())
+        if is_model(field.kind):
+            self._judge(field, is_given=is_listed)
+        elif state.defaults is not None:
+            self._judge(field, is_given=False)
+        elif state.listed and not is_listed:  # the list has all fields
+            refuse_if_unrestorable(field)
+        else:  # even an empty value may differ from the default
+            self._judge(field, is_given=is_listed or not _may_be_computed(field))
 
     def watch_payload(self, state: list[Any], read_sent: Callable[[], Payload]) -> Callable[[RemovedField], None]:
-        """Return the ``on_removed`` of a Restorer for the payload that has the stored ``state``."""
+        """Return the function that judges a field of the payload that has the stored ``state``."""
         find_sent = cache(lambda: set(_find_sent(["instance", "", *state], read_sent())))
-        return lambda field: self._add(field, lambda: (id(field.state[0]), field.name) in find_sent())
 
-    def add_from_result(self, field: RemovedField) -> None:
-        """The ``on_removed`` of a Restorer for the result."""
-        self._add(field, lambda: True)
+        def check(field: RemovedField) -> None:
+            attributes, _, listed, *_ = InstanceState(*field.state)
+            self._judge(field, is_given=field.name in listed if listed else (id(attributes), field.name) in find_sent())
 
-    def _add(self, field: RemovedField, is_given: Callable[[], bool]) -> None:
-        path = f"{field.kind.__name__}.{field.name}"
-        # A model's snapshot lists the fields that were set. A dataclass result with other attributes lists its fields.
-        listed = field.state[2] if field.state[2:] else []
-        computed = field.state[4] if field.state[4:] else []
-        if field.name in computed:
+        return check
+
+    def _judge(self, field: RemovedField, *, is_given: bool) -> None:
+        state = InstanceState(*field.state)
+        is_empty = _is_empty(state.attributes[field.name])
+        if state.computed is None:
+            is_computed = not is_given and _may_be_computed(field)
+        else:
+            is_computed = field.name in state.computed
+        is_default = is_empty if state.defaults is None else field.name in state.defaults
+        if is_computed:
             refuse_if_unrestorable(field)
-        elif field.name in listed if listed else is_given():
-            refuse_if_unrestorable(field)
-            self._given.add(path)
-        elif not _is_empty(field.state[0][field.name]) and (field.is_unrestorable or not _may_be_computed(field)):
-            self._defaults.add(path)
-
-    def report(self, txid: TxId, function: str) -> None:
-        """Log the fields that ``function`` does not handle. Their values are omitted, because they may be secret."""
-        if self._given:
-            _log_once(
-                logging.ERROR,
-                f"transaction {txid}: {function} runs without the stored {', '.join(sorted(self._given))}, which the "
-                "class no longer has. If the first phase used that value, correct this transaction's data",
-            )
-        if self.uncomputed:
-            _log_once(
-                logging.ERROR,
-                f"transaction {txid}: {function} receives the default of the new {', '.join(sorted(self.uncomputed))}, "
-                "because the class refuses the payload. If the class computes it, correct this transaction's data",
-            )
-        if self._defaults:
-            _log_once(
-                logging.WARNING,
-                f"transaction {txid}: {function} runs without the stored default of "
-                f"{', '.join(sorted(self._defaults))}, which the class no longer has. If the first phase used that "
-                "default, correct this transaction's data",
-            )
+        elif is_given or not is_default:
+            raise _make_error(field)
+        elif not is_empty:
+            self.defaults.add(f"{field.kind.__name__}.{field.name}")
 
 
-@lru_cache(maxsize=2048)
-def _log_once(level: int, message: str) -> None:
-    """Log a line once, although a failing function is retried. A rate limit would omit other transactions."""
-    _log.log(level, "%s", message)
+def _make_error(field: RemovedField) -> DoesNotFit:
+    """The message omits the value, which may be secret."""
+    return DoesNotFit(
+        f"{field.kind.__name__} has no field {field.name!r}, so its stored value would be lost; declare and handle "
+        "the field again, or run the version of your program that has it"
+    )
 
 
 def _is_empty(snapshot: Payload) -> bool:
@@ -87,8 +83,9 @@ def _is_empty(snapshot: Payload) -> bool:
 
 
 def _may_be_computed(field: RemovedField) -> bool:
-    """Return whether the attribute may never have been a field, for a row that does not list the computed ones."""
-    return field.name.startswith("_") or hasattr(field.kind, "__post_init__") or hasattr(field.kind, field.name)
+    """Return whether the attribute may never have been a field, for a snapshot that does not list the computed ones."""
+    has_source = field.name.startswith("_") or hasattr(field.kind, "__post_init__") or hasattr(field.kind, field.name)
+    return has_source and not field.is_unrestorable
 
 
 def _find_sent(snapshot: Payload, sent: Payload) -> Iterator[tuple[int, str]]:

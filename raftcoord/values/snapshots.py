@@ -31,6 +31,7 @@ from raftcoord._internal.log_once import warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 from raftcoord.values import modules, subclasses
+from raftcoord.values.defaults import find_fields_with_default
 from raftcoord.values.plain import SCALAR_TYPES, is_model, is_struct
 
 _log: Final = logging.getLogger("raftcoord.values")
@@ -90,6 +91,24 @@ class TooLarge(LocalProtocolError):
     """A value exceeds the size limit."""
 
 
+class InstanceState(NamedTuple):
+    """What follows the tag and the class name in an instance's snapshot. A snapshot can end after any part."""
+
+    attributes: dict[str, Payload]
+    private: dict[str, Payload] | None = None
+    """A model's private attributes."""
+    listed: list[str] | None = None
+    """The fields of a model that were set. For other classes, all fields, or none in a payload."""
+    extras: dict[str, Payload] | None = None
+    """A model's extra fields."""
+    computed: list[str] | None = None
+    """The attributes that are not fields."""
+    unset: list[str] | None = None
+    """A model's private attributes that have no value."""
+    defaults: list[str] | None = None
+    """The fields that have their declared default."""
+
+
 # -- taking a snapshot
 
 
@@ -120,9 +139,8 @@ class SnapshotEncoder:
     If ``is_payload`` is true, a value of an unsupported type is replaced with a placeholder. If ``is_payload`` is
     false, the value is stored as its base type where possible, and is otherwise rejected.
 
-    With ``lists_computed``, an instance's snapshot ends with the names of its attributes that are not fields, if it has
-    any. A model's then lists its unset private attributes. Stored snapshots may lack both.
-    Only branches have them, because other snapshots are hashed.
+    With ``describes_fields``, an instance's snapshot has all parts of ``InstanceState``. Snapshots that are hashed must
+    not have them.
     """
 
     def __init__(
@@ -132,9 +150,9 @@ class SnapshotEncoder:
         purpose: str = " for the second phase",
         bytes_max: int = sys.maxsize,
         detail: DetailLevel = DetailLevel.TYPES,
-        lists_computed: bool = False,
+        describes_fields: bool = False,
     ) -> None:
-        self._lists_computed = lists_computed
+        self._describes_fields = describes_fields
         self._purpose = purpose
         self._is_payload = is_payload
         self._bytes_max = bytes_max
@@ -197,6 +215,7 @@ class SnapshotEncoder:
                 return ["enum", _append_member_names(name, value) if has_names else name, self.encode(value.value)]
             if _is_named_tuple(kind):
                 snapshot = ["instance", name, self._encode_attributes(value._asdict())]
+                snapshot = self._describe_fields(snapshot, value, value._fields)
                 if subclasses.get_attributes(value):
                     return self._handle_lossy_value(value, snapshot, "without its other attributes; use a dataclass")
                 return snapshot
@@ -212,7 +231,7 @@ class SnapshotEncoder:
                 if value.__pydantic_extra__ and self._detail is not DetailLevel.BASIC:
                     self.has_more_data = True
                     snapshot.append(self._encode_attributes(value.__pydantic_extra__))
-                return self._append_names_of_model(snapshot, value)
+                return self._describe_fields(snapshot, value, kind.model_fields)
             fields = {field: getattr(value, field) for field in _get_field_defaults(kind) if hasattr(value, field)}
             attributes = self._encode_attributes(fields | getattr(value, "__dict__", {}))
             if is_struct(kind) and self._detail is DetailLevel.COPY:
@@ -221,7 +240,7 @@ class SnapshotEncoder:
             if has_names and (len(attributes) > len(fields) or hasattr(kind, "__post_init__")):
                 snapshot += [{}, list(fields)]  # the form of a model; see _check_not_renamed
             if subclasses.find_builtin_base(kind) is None or self._detail is DetailLevel.BASIC:
-                return self._append_computed(snapshot, fields)
+                return self._describe_fields(snapshot, value, fields)
             self.has_more_data = True  # the dataclass is also a dict or another built-in type
         if self._is_payload and kind not in SCALAR_TYPES:
             return self._omit(value)
@@ -233,23 +252,25 @@ class SnapshotEncoder:
             else self._encode_subclass(value, name)
         )
 
-    def _append_names_of_model(self, snapshot: list[Any], model: Any) -> Payload:
-        """Like ``_append_computed``, but always, and followed by the private attributes that are not set."""
-        if not self._lists_computed:
+    def _describe_fields(self, snapshot: list[Any], value: Any, fields: Collection[str]) -> list[Any]:
+        """Return the ``snapshot`` of the instance ``value`` with all parts of ``InstanceState``, if they are wanted."""
+        if not self._describes_fields:
             return snapshot
-        kind = type(model)
-        _, _, attributes, private, given, *extras = snapshot
-        computed = [name for name in attributes if name not in kind.model_fields]
-        unset = [name for name in kind.__private_attributes__ if name not in private]
-        return [*snapshot[:2], attributes, private, given, *(extras or [{}]), computed, unset]
-
-    def _append_computed(self, snapshot: list[Any], fields: Collection[str]) -> Payload:
-        if not self._lists_computed or len(snapshot[2]) <= len(fields):
-            return snapshot
-        # A model's private attributes, given fields and extras come first.
-        placeholders: list[Payload] = [{}, [], {}]
-        computed = [name for name in snapshot[2] if name not in fields]
-        return [*snapshot, *placeholders[len(snapshot) - 3 :], computed]
+        state = InstanceState(*snapshot[2:])
+        private = state.private or {}
+        listed = state.listed
+        if listed is None:
+            listed = [] if self._is_payload else list(fields)
+        described = InstanceState(
+            state.attributes,
+            private,
+            listed,
+            state.extras or {},
+            computed=[name for name in state.attributes if name not in fields],
+            unset=[name for name in getattr(type(value), "__private_attributes__", ()) if name not in private],
+            defaults=find_fields_with_default(value),
+        )
+        return [*snapshot[:2], *described]
 
     def _encode_subclass(self, value: Any, name: str) -> Payload:
         kind = type(value)
@@ -447,8 +468,6 @@ class Restorer:
         on_removed: Callable[[RemovedField], None] = refuse_if_unrestorable,
     ) -> None:
         self._on_removed = on_removed
-        self.uncomputed: list[str] = []
-        """The new private attributes that have their default, because the class no longer accepts the payload."""
         self._is_discarded = is_discarded
         self._near = near
         self._moved: dict[str, type | None] = {}
@@ -507,7 +526,7 @@ class Restorer:
         for name, each in state[0].items():
             try:
                 attributes[name] = self.restore(each, _make_child_fallback(fallback, getattr, name))
-            except AttributeError:  # the validated payload lacks it, and so cannot supply its class
+            except (AttributeError, DoesNotFit):  # its class is gone, and the validated payload cannot supply it
                 if name in fields:
                     raise
             if name not in fields:
@@ -520,7 +539,11 @@ class Restorer:
                 attributes[name] = getattr(fallback(), name, None) if fallback else default()
                 if not fallback:
                     _check_not_renamed(kind, name, state)
+        if extra and not is_model(kind):
+            raise DoesNotFit(f"{kind.__name__} has no place for the stored extra fields; keep the pydantic model")
         if _is_named_tuple(kind):
+            for name in attributes.keys() - fields.keys():
+                self._on_removed(RemovedField(kind, name, state, is_unrestorable=True))
             return kind._make(attributes[name] for name in kind._fields)
         if is_model(kind):
             private, given = state[1:3] or ({}, attributes)
@@ -558,17 +581,18 @@ class Restorer:
         return made
 
     def _compute_private(self, kind: type, defaults: dict[str, Any], fallback: _Fallback) -> dict[str, Any]:
-        """Return the private attributes of the validated payload, or the ``defaults`` if it has become invalid.
+        """Return the private attributes of the validated payload. Raises DoesNotFit if it has become invalid.
 
-        That must not stop the branch, because the class may never set an attribute that has no default.
+        Attributes without a default are then left unset instead, because the class may never set them.
         """
         from pydantic_core import PydanticUndefined
 
         with suppress(Exception):
             return {name: each for name, each in fallback().__pydantic_private__.items() if name in defaults}
-        defined = {name: each for name, each in defaults.items() if each is not PydanticUndefined}
-        self.uncomputed += [f"{kind.__name__}.{name}" for name in defined]
-        return defined
+        for name, default in defaults.items():
+            if default is not PydanticUndefined:
+                raise DoesNotFit(f"the new {kind.__name__}.{name} cannot be computed, because the payload is refused")
+        return {}
 
     def _restore_enum(self, path: str, value: Any, fallback: _Fallback | None) -> Any:
         name, *members = path.replace(_CLASS_OF_MEMBER, "").rsplit(".", path.count(_CLASS_OF_MEMBER))
@@ -595,8 +619,9 @@ class Restorer:
         ``__post_init__`` receives copies of the attributes, because it may mutate them.
         """
         if hasattr(kind, "__post_init__") and not self._is_discarded:
-            copier = Restorer(self._near, is_discarded=True)
-            attributes = attributes | {name: copier.restore(each, None) for name, each in snapshots.items()}
+            copier = Restorer(self._near, is_discarded=True, on_removed=self._on_removed)
+            kept = snapshots.keys() & kind.__struct_fields__
+            attributes = attributes | {name: copier.restore(snapshots[name], None) for name in kept}
         return kind(**{name: attributes[name] for name in kind.__struct_fields__})
 
     def _restore_subclass(self, name: str, content: Any, state: dict[str, Payload] | None, has_access: bool) -> Any:
