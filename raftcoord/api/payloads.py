@@ -235,7 +235,7 @@ def _get_children(container: Any, where: str) -> Iterable[Any]:
         return container  # type: ignore[no-any-return]
     for key in container:
         if not isinstance(key, str):
-            raise _NotPlain(f"{where} has a dict with the key {key!r}; keys must be text")
+            raise _NotPlain(f"{where} has a dict with a key of type {type(key).__name__}; keys must be text")
         validate_text(key, where)
     return container.values()
 

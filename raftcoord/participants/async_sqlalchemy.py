@@ -207,7 +207,7 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
                 result = self._wait(lambda: self._call_and_commit(function, *arguments, **keywords))
         except Exception as error:
             if self._is_interrupted and not isinstance(error, ConnectionLost):
-                raise _make_interruption_error(function, f"raised {error!r:.200}") from error
+                raise _make_interruption_error(function, f"raised {type(error).__name__}") from error
             raise
         finally:
             if self._is_interrupted:

@@ -52,6 +52,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE, ParticipantFailed
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.outages import StoreUnavailable, describe, is_outage
@@ -244,7 +245,9 @@ class Participant(abc.ABC):
                 case Prepare(txid, payload):
                     vote = call_in_new_loop(self.prepare, txid, payload)
                     if not isinstance(vote, Vote | RaftcoordError):
-                        raise TypeError(f"prepare must return Vote.yes() or Vote.no(reason), got {vote!r:.80}")
+                        raise ParticipantFailed(
+                            f"prepare must return Vote.yes() or Vote.no(reason), got {type(vote).__name__}"
+                        )
                     return vote
                 case Commit(txid):
                     call_in_new_loop(self.commit, txid)
@@ -256,7 +259,8 @@ class Participant(abc.ABC):
 
     def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
         if not isinstance(error, RaftcoordError) and is_outage(error):
-            return StoreUnavailable(f"{type(self).__name__} failed with {describe(error)}")
+            why = describe_error(error) if isinstance(request, Prepare) else describe(error)  # a reason is stored
+            return StoreUnavailable(f"{type(self).__name__} failed with {why}")
         return failure_of(self, request, error)
 
 
@@ -271,7 +275,7 @@ def failure_of(participant: Participant, request: Request, error: Exception) -> 
         line = f"{type(request).__name__} of transaction %s failed with {type(error).__name__}. %s"
         participant._failed_outcome_log.error(line, str(request.txid), FAILING_OUTCOME_ADVICE, exc_info=error)
     return ParticipantFailed(
-        f"{type(participant).__name__} failed with {type(error).__name__}: {error}; see the participant's log"
+        f"{type(participant).__name__} failed with {describe_error(error)}; see the participant's log"
     )
 
 

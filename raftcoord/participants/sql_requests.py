@@ -21,6 +21,7 @@ from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import scrub_error
 from raftcoord.core.participant import Action, BranchState, state_without_record
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.databases.failures import is_driver_error, transient_cause, unwrap_error
 from raftcoord.databases.instance_lock import InstanceLock
 from raftcoord.databases.programs import ConnectionLost, SqlError
@@ -457,13 +458,13 @@ class SqlRequests(ManagedParticipant):
         """Return the same no vote for a deferred constraint or trigger as for an immediate one."""
         if error.code.startswith(_TRIGGER_CODES):
             return votes.failure_vote(self._functions[Prepare], self._name, error)
-        return Vote.no(scrub_error(error.text) or f"participant {self._name} gave no reason")
+        return votes.violation_vote(error)
 
     def _ended_by(self, request: Request, error: SqlError) -> TransactionEnded:
         """Return the exception for a function whose savepoint cannot be ended."""
         why = (
             f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
-            f"continued after an error ({error}): remove commit, rollback and `with connection:` from the "
+            f"continued after an error ({describe_error(error)}): remove commit, rollback and `with connection:` from the "
             "function, and let deadlocks and other errors that end the transaction propagate"
         )
         return TransactionEnded(request, ParticipantFailed(why))

@@ -1,5 +1,7 @@
 """Builds a participant's no votes, each with the appropriate abort cause.
 
+The ledger stores the reason, so raftcoord puts no value of the payload into it.
+
 Below cluster version 6, the ledger stores only the reason; see _internal/abort_reasons.py before you reword one.
 """
 
@@ -12,6 +14,7 @@ from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_rea
 from raftcoord._internal.sanitize import scrub_error
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
+from raftcoord.databases.error_descriptions import describe_error, describe_violation
 from raftcoord.errors import AbortCause, prefix_with_code
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.types import TxId, Vote
@@ -72,12 +75,18 @@ def describe_returned(value: object) -> str:
     return repr(value) if value is None or isinstance(value, bool) else f"a value of type {type(value).__name__}"
 
 
+def violation_vote(error: Exception) -> Vote:
+    """Return the no vote for a violated constraint."""
+    return Vote.no(describe_violation(error))
+
+
 def failure_vote(function: str, participant: str, error: Exception) -> Vote:
     """Return the no vote for a user function that raised ``error`` and was rolled back. Log unexpected errors."""
-    text = scrub_error(error).partition("\n")[0]
     if any(base.__name__ == "IntegrityError" for base in type(error).__mro__):  # DB-API 2.0: a violated constraint
-        return Vote.no(text or f"participant {participant} gave no reason")
+        return violation_vote(error)
     _log.error("%s of participant %s failed, and its changes were undone", function, participant, exc_info=error)
-    if not isinstance(error, ParticipantFailed):  # its message already names the function
-        text = f"{function} failed with {type(error).__name__}: {text}"
+    if isinstance(error, ParticipantFailed):  # its message already names the function
+        text = scrub_error(error).partition("\n")[0]
+    else:
+        text = f"{function} failed with {describe_error(error)}"
     return Vote.no(f"{text}; see the log of participant {participant}", cause=AbortCause.PARTICIPANT_FAILED)

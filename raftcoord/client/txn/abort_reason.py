@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord.databases.error_descriptions import find_server_error
 from raftcoord.databases.failures import transient_cause
 from raftcoord.errors import (
     AbortCause,
@@ -43,12 +44,18 @@ def make_abort_reason(error: BaseException | None) -> AbortReason:
     return found._replace(reason=text or _DEFAULT_REASON)
 
 
+def _remove_server_values(error: Aborted) -> str:
+    """Return the reason without the values that a database has quoted, as in a deferred trigger's message."""
+    found = find_server_error(error)
+    return error.reason.replace(found.message, found.description) if found and found.message else error.reason
+
+
 def _classify_error(error: BaseException | None) -> AbortReason:
     match error:
         case None:
             return AbortReason(_DEFAULT_REASON, AbortCause.OTHER)
         case Aborted():
-            return AbortReason(error.reason, error.cause, error.branch, error.code)
+            return AbortReason(_remove_server_values(error), error.cause, error.branch, error.code)
         case Declined() | ParticipantUnavailable():
             return AbortReason(str(error), error.cause, error.participant, error.code)
         case Refused():

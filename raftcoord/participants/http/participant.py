@@ -14,12 +14,14 @@ import os
 import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from functools import cached_property
 from typing import ClassVar, Final
 
 from raftcoord._internal.env import wall_ms
-from raftcoord._internal.sanitize import sanitize
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, BranchState
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.errors import ConfigError
 from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Dispatcher, RequestSource
@@ -193,10 +195,17 @@ class HttpParticipant(Participant):
         try:
             return self._prepare(request.txid, request.payload, left_s)
         except ServiceFailed as error:
+            if error.quoted:  # the message becomes the abort's reason
+                self._response_log.warning("transaction %s: %s", str(request.txid), str(error))
+                error.args = (str(error).replace(error.quoted, "(see the participant's log)", 1),)
             return error
         except Exception as error:
             _log.exception("prepare of transaction %s failed", request.txid)
-            return ServiceFailed(f"the prepare failed with {type(error).__name__}: {error}; see the participant's log")
+            return ServiceFailed(f"the prepare failed with {describe_error(error)}; see the participant's log")
+
+    @cached_property
+    def _response_log(self) -> RateLimitedLogger:
+        return RateLimitedLogger(_log, time.monotonic)
 
     def _prepare(self, txid: TxId, payload: Payload, timeout_s: float) -> Vote:
         try:
@@ -238,8 +247,8 @@ def _check_json(payload: Payload) -> None:
         raise ValueError("the payload contains bytes, which JSON cannot represent; send them as text (base64)")
     if type(payload) is int and abs(payload) > _INTEGER_MAX:
         raise ValueError(
-            f"the payload contains the integer {payload}, which some languages cannot represent exactly; send it as "
-            "text"
+            f"the payload contains an integer beyond {_INTEGER_MAX}, which some languages cannot represent exactly; "
+            "send it as text"
         )
     if isinstance(payload, float):
         json.dumps(payload, allow_nan=False)

@@ -133,4 +133,7 @@ def _check_txid(what: str, response: dict[str, Any], txid: TxId) -> None:
 
 
 def _reject_response(what: str, response: dict[str, Any], rule: str) -> NoReturn:
-    raise ServiceFailed(f"{what} returned {sanitize(response, _QUOTED_LENGTH_MAX)}; correct the service: {rule}")
+    quoted = sanitize(response, _QUOTED_LENGTH_MAX)
+    error = ServiceFailed(f"{what} returned {quoted}; correct the service: {rule}")
+    error.quoted = quoted
+    raise error
