@@ -9,11 +9,13 @@ from __future__ import annotations
 import errno
 import os
 import re
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from raftcoord._internal.sanitize import scrub_error
 from raftcoord.databases.programs import SqlError
 from raftcoord.errors import RaftcoordError
+
+_E = TypeVar("_E", bound=Exception)
 
 _CAUSES_MAX: Final = 5
 """How many wrappers of ORMs are searched for the driver's error."""
@@ -75,11 +77,23 @@ def _is_without_values(code: str) -> bool:
     )
 
 
+def mark_quoted(error: _E, quoted: str) -> _E:
+    """Return ``error``, and record that its message quotes the user's data in the part ``quoted``."""
+    vars(error)["quoted"] = quoted
+    return error
+
+
+def remove_quoted(error: BaseException) -> str:
+    """Return the scrubbed message of one of raftcoord's errors, without the part that ``mark_quoted`` has recorded."""
+    quoted = vars(error).get("quoted")
+    return scrub_error(str(error).replace(quoted, "(...)", 1) if quoted else error)
+
+
 def describe_error(error: BaseException) -> str:
     """Return the class of an unexpected exception, and the part of its message that cannot contain a value."""
     name = type(error).__name__
     if isinstance(error, RaftcoordError) and not isinstance(error, SqlError):
-        return f"{name}: {_first_line(scrub_error(error))}"
+        return f"{name}: {_first_line(remove_quoted(error))}"
     if found := find_server_error(error):
         return f"{name}: {found.description}"
     if isinstance(error, OSError) and error.errno in errno.errorcode and type(error).__module__ == "builtins":

@@ -33,6 +33,7 @@ from raftcoord.participants.connection_check import (
 )
 from raftcoord.participants.connections import (
     CommitUnconfirmed,
+    IsolationChanged,
     LockRefused,
     OtherInstanceBusy,
     ThreadSessions,
@@ -269,7 +270,8 @@ class SqlRequests(ManagedParticipant):
                 else:
                     replies.append((request, self._serve_outcome(local, request, rows)))
             except Exception as error:
-                if rows.is_alone or isinstance(error, TransactionEnded) or self._is_transient(local.session, error):
+                affects_all = isinstance(error, TransactionEnded | LockRefused | IsolationChanged)
+                if rows.is_alone or affects_all or self._is_transient(local.session, error):
                     raise
                 raise TransactionEnded(request, failure_of(self, request, error)) from None
             rows.finish(request)
@@ -464,8 +466,8 @@ class SqlRequests(ManagedParticipant):
         """Return the exception for a function whose savepoint cannot be ended."""
         why = (
             f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
-            f"continued after an error ({describe_error(error)}): remove commit, rollback and `with connection:` from the "
-            "function, and let deadlocks and other errors that end the transaction propagate"
+            f"continued after an error ({describe_error(error)}): remove commit, rollback and `with connection:` "
+            "from the function, and let deadlocks and other errors that end the transaction propagate"
         )
         return TransactionEnded(request, ParticipantFailed(why))
 

@@ -14,7 +14,7 @@ from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_rea
 from raftcoord._internal.sanitize import scrub_error
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
-from raftcoord.databases.error_descriptions import describe_error, describe_violation
+from raftcoord.databases.error_descriptions import describe_error, describe_violation, remove_quoted
 from raftcoord.errors import AbortCause, prefix_with_code
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.types import TxId, Vote
@@ -86,7 +86,7 @@ def failure_vote(function: str, participant: str, error: Exception) -> Vote:
         return violation_vote(error)
     _log.error("%s of participant %s failed, and its changes were undone", function, participant, exc_info=error)
     if isinstance(error, ParticipantFailed):  # its message already names the function
-        text = scrub_error(error).partition("\n")[0]
+        text = remove_quoted(error).partition("\n")[0]
     else:
         text = f"{function} failed with {describe_error(error)}"
     return Vote.no(f"{text}; see the log of participant {participant}", cause=AbortCause.PARTICIPANT_FAILED)

@@ -21,7 +21,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, BranchState
-from raftcoord.databases.error_descriptions import describe_error
+from raftcoord.databases.error_descriptions import describe_error, remove_quoted
 from raftcoord.errors import ConfigError
 from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Dispatcher, RequestSource
@@ -197,7 +197,7 @@ class HttpParticipant(Participant):
         except ServiceFailed as error:
             if error.quoted:  # the message becomes the abort's reason
                 self._response_log.warning("transaction %s: %s", str(request.txid), str(error))
-                error.args = (str(error).replace(error.quoted, "(see the participant's log)", 1),)
+                error.args = (f"{remove_quoted(error)}; the participant's log has the response",)
             return error
         except Exception as error:
             _log.exception("prepare of transaction %s failed", request.txid)

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from redis.commands.core import CoreCommands
 
+from raftcoord.databases.error_descriptions import mark_quoted
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.redis.connection import RedisConnection
 
@@ -153,10 +154,11 @@ class WatchedCommands(CoreCommands):
         for key in keys:
             written = self._written.get(key)
             if written and (syntax.fields is None or not written.isdisjoint([None, *words[syntax.fields]])):
-                raise LocalProtocolError(
+                error = LocalProtocolError(
                     f"{name} reads {_format_key(key)}, which this function has already written. Writes are queued "
                     "until the function returns, so read first"
                 )
+                raise mark_quoted(error, _format_key(key))
         options.pop("keys", None)  # for redis-py's cache
         watch = [["WATCH", *keys]] if keys else []
         return self._connection.call(*watch, [name, *words[1:]], **options)
@@ -170,10 +172,11 @@ class WatchedCommands(CoreCommands):
                 self._types.pop(key, None)
             # The dry run can miss a type conflict: its scratch key may become empty while the real key does not.
             elif syntax.type and self._types.setdefault(key, syntax.type) != syntax.type:
-                raise LocalProtocolError(
+                error = LocalProtocolError(
                     f"{name} writes {_format_key(key)} as a {syntax.type}, but this function has written it as a "
                     f"{self._types[key]}; delete it first, or use another key"
                 )
+                raise mark_quoted(error, _format_key(key))
             self._written.setdefault(key, set()).update(fields or [None])
         key_positions = list(range(len(words))[syntax.keys])
         self._writes.append(Write(words, key_positions, fields if syntax.type == "hash" else [], syntax.type))

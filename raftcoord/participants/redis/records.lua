@@ -103,14 +103,14 @@ local function plan_stand_in(commands, key, stand_in, use)
   if redis.call('PTTL', key) >= 0 then add('EXPIRE', 3600) end
 end
 
--- Redis does not roll back a script. So try the writes on stand-ins first, and return the first error, if any.
+-- Redis does not roll back a script. So try the writes on stand-ins first, and return the first failure, if any.
 local function try(writes)
   local stand_ins, uses, count, commands, origins = {}, {}, 0, {}, {}
   for _, write in ipairs(writes) do
     local words, key_positions, hash_fields, kind = unpack(write)
     local is_valid, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
     if not (is_valid and is_allowed) then
-      return words[1] .. ' ' .. (words[2] or '') .. (is_valid and ': denied by the ACL' or ': invalid command')
+      return {words[1], words[2] or '', is_valid and 'denied by the ACL' or 'invalid command'}
     end
     for _, at in ipairs(key_positions) do
       local key = words[at + 1]
@@ -137,7 +137,7 @@ local function try(writes)
   for _, words in ipairs(commands) do
     local reply = redis.pcall(unpack(words))
     if type(reply) == 'table' and reply.err then
-      failure = words[1] .. ' ' .. ((origins[words] or words)[2] or '') .. ': ' .. reply.err
+      failure = {words[1], (origins[words] or words)[2] or '', reply.err}
       break
     end
   end
@@ -151,7 +151,7 @@ function operations.apply(txid, expected, writes)
   local found = operations.find(txid)
   if found[1] ~= expected[1] or (found[1] == '' and found[2] ~= expected[2]) then return {'conflict'} end
   local failure = try(writes)
-  if failure then return {'rejected', failure} end
+  if failure then return {'rejected', unpack(failure)} end
   for _, write in ipairs(writes) do redis.call(unpack(write[1])) end
   return {'applied'}
 end

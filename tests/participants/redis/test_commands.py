@@ -122,7 +122,7 @@ def test_rejected_confirm_leaves_branch_prepared(server: Server, scripted: Scrip
     scripted.prepare(txid := TxId.new(), None)
     server.db.hset("stock", "tea", "many")
     scripted.function = lambda db: (db.incr("sold"), db.hincrby("stock", "tea"))
-    with pytest.raises(ParticipantFailed, match="Redis rejected HINCRBY stock"):
+    with pytest.raises(ParticipantFailed, match="Redis rejected HINCRBY 'stock'"):
         scripted.commit(txid)
     server.db.hset("stock", "tea", 1)
     scripted.commit(txid)
@@ -164,7 +164,7 @@ def test_append_is_checked_against_length_limit(server: Server, scripted: Script
     server.db.set("s", bytes((limit := 2**20) - 2))
     with configured(server, "proto-max-bulk-len", str(limit)):
         vote = scripted.vote(lambda db: (db.incr("n"), db.append("s", "x"), db.append("s", "yz")))
-        assert "Redis rejected APPEND s" in vote.reason
+        assert "Redis rejected APPEND (...)" in vote.reason
         assert (server.db.get("n"), server.db.strlen("s")) == (None, limit - 2)
         assert scripted.vote(lambda db: (db.append("s", "x"), db.append("s", "y"))) == Vote.yes()
         assert scripted.vote(lambda db: (db.set("s", "x"), db.append("s", "yz"))) == Vote.yes()
