@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from threading import Thread
 from typing import Any, Final
@@ -93,6 +93,10 @@ class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
     def _execute(self, statement: Statement) -> Result:
         """Use no cursor, because that would report the server's notes, such as "table already exists", as warnings."""
         return Result([], None, self._wait(lambda: self.connection.query(statement.sql)))
+
+    def watch_function(self) -> AbstractContextManager[None]:
+        """Do nothing, because SQLAlchemy reports the statements and errors."""
+        return nullcontext()
 
     def combine_statements(self) -> None:
         """Do nothing, because the asynchronous sessions send no compound statements."""

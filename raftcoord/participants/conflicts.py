@@ -1,24 +1,61 @@
-"""Retries a function that has caught a conflict which the same code would not have met without raftcoord."""
+"""Decides what a participant's function raises after its connection has reported errors, which it may have caught.
+
+A function is retried after two kinds of conflict, whatever it has returned or raised since:
+
+- raftcoord's lock timeout, because the same code would have waited without raftcoord.
+- An error that has rolled back the whole transaction, such as a deadlock in MariaDB or MySQL.
+
+Other errors are left to the function, as they are in a plain transaction. That includes NOWAIT, a shorter lock timeout
+that the function has set, and a deadlock in PostgreSQL, which ends only a savepoint.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
-from raftcoord.databases.failures import transient_cause
+from raftcoord._internal.env import monotonic
+from raftcoord.databases.failures import transient_cause, unwrap_error
+from raftcoord.databases.programs import SqlError
 from raftcoord.databases.session import DriverSession
-from raftcoord.errors import AbortCause
+
+_CLOCK_MARGIN: Final = 1.1
+"""A factor for measured times, because the server's clock can be faster than ours."""
 
 
 @contextmanager
 def raise_caught_conflict(session: DriverSession) -> Iterator[None]:
-    """Raise the lock timeout of one of the block's statements, even if the block has caught or replaced it."""
-    errors: list[Exception] = []
-    session.on_error = errors.append
+    """Raise the conflict of one of the block's statements, even if the block has caught or replaced it."""
+    errors: list[tuple[Exception, float]] = []
+    session.record_start()
+    session.on_error = lambda error: errors.append((error, monotonic() - session.statement_started_at))
     try:
-        yield
-    finally:
-        session.on_error = None
-        for error in errors:
-            if transient_cause(error) is AbortCause.LOCKED:
-                raise error
+        try:
+            with session.watch_function():
+                yield
+        finally:
+            session.on_error = None
+    except Exception as error:
+        if transient_cause(error) is not None or (conflict := _find_conflict(session, errors)) is None:
+            raise
+    else:
+        conflict = _find_conflict(session, errors)
+    if conflict is not None:
+        raise conflict
+
+
+def _find_conflict(session: DriverSession, errors: list[tuple[Exception, float]]) -> Exception | None:
+    """Return an error that makes the participant retry, or None. Each error comes with its statement's duration."""
+    suspect = None
+    for reported, elapsed_s in errors:
+        error = unwrap_error(reported)
+        if session.is_own_lock_timeout(error, elapsed_s * _CLOCK_MARGIN):
+            return error
+        if session.can_roll_back(error):
+            suspect = error
+    if suspect is None or not session.was_rolled_back():
+        return None
+    if transient_cause(suspect) is not None:
+        return suspect
+    return SqlError("", f"the server has rolled the transaction back: {suspect}")

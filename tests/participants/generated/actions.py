@@ -149,7 +149,7 @@ class Database:
         cursor.fetchone()
 
     @contextmanager
-    def _rival_transaction(self) -> Iterator[None]:
+    def rival_transaction(self) -> Iterator[None]:
         """Lock all rows of the table ``locks`` but the first."""
         run(self._rival, "BEGIN")
         try:
@@ -163,14 +163,14 @@ class Database:
             with suppress(sqlite3.OperationalError):
                 run(self._rival, "UPDATE locks SET changes = 0 WHERE id = 2")
             return
-        with self._rival_transaction():
+        with self.rival_transaction():
             self._catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE NOWAIT")
 
     def cause_deadlock(self, connection: Any) -> None:
         """Raise the error of a deadlock, of which ``connection`` is the victim."""
         if self.kind == "postgresql":
             self._run(connection, "SET LOCAL deadlock_timeout = '10ms'")
-        with self._rival_transaction():
+        with self.rival_transaction():
             self._run(connection, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
             waiting = self._rival_thread.submit(run, self._rival, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
             try:
@@ -188,7 +188,7 @@ class Database:
             run(self._rival, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
 
         run(self._rival, "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
-        with self._rival_transaction():
+        with self.rival_transaction():
             waiting = self._rival_thread.submit(close_cycle)
             with pytest.raises(Exception, match="Deadlock"):
                 yield
