@@ -70,6 +70,8 @@ from raftcoord.types import TxId, Vote, VoteKind
 _log: Final = logging.getLogger("raftcoord.participants")
 _READ_AHEAD_MAX: Final = 32
 """The maximum number of branches that one query reads."""
+_LOCK_WAIT_MS_MIN: Final = 250
+"""The shortest wait for another instance, even just before a deadline. A wait that fails costs a new connection."""
 _LOCK_WAIT_MS_MAX: Final = 2_000
 """The longest single wait for another instance. A stop or a sweep can run between two waits."""
 _LONG_WAIT_S: Final = 10.0
@@ -188,12 +190,16 @@ class SqlRequests(ManagedParticipant):
 
     # -- the lock -------------------------------------------------------------------------------------------------
 
-    def _choose_lock(self, limit_s: float) -> InstanceLock | None:
+    def _choose_lock(self, batch: Sequence[Request], limit_s: float) -> InstanceLock | None:
         """Return the lock for a transaction whose functions have ``limit_s``, or None if it needs none."""
         if self.locks_rows or self.concurrency > 1 or self._first_parameter != "connection":
             return None
-        wait_ms = min(limit_s * 1000 - limits.LOCK_REFUSAL_MS, _LOCK_WAIT_MS_MAX)
-        return InstanceLock(self._name, max(round(wait_ms), 1))  # 0 would turn the limit off
+        if not limit_s:  # only late prepares, which call no function
+            return None
+        wait_ms = _LOCK_WAIT_MS_MAX
+        if all(isinstance(each, Prepare) for each in batch):
+            wait_ms = min(wait_ms, max(round(limit_s * 1000) - limits.LOCK_REFUSAL_MS, _LOCK_WAIT_MS_MIN))
+        return InstanceLock(self._name, wait_ms)
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
         """An outcome that waits for another instance has not failed. It gets no reply, and so stays in the queue."""
@@ -226,7 +232,7 @@ class SqlRequests(ManagedParticipant):
         A group that violates a deferred constraint gets no replies, because the error does not identify the request.
         """
         limit_s = max(map(self._time_limit_s, batch))
-        local = LocalTransaction(session, limit_s, self._ended_by, self._choose_lock(limit_s))
+        local = LocalTransaction(session, limit_s, self._ended_by, self._choose_lock(batch, limit_s))
         with session.hold_writes(local.is_rolled_back):
             try:
                 replies = self._commit(local, batch, self._serve_requests(local, batch))
@@ -331,7 +337,8 @@ class SqlRequests(ManagedParticipant):
             with local.round_trip(SAVEPOINT) as ahead:
                 is_visible = self._records.add_marked(local.session, request.txid, clock_ms(), stored.text, ahead)
         local.own_row = OwnRow(request, is_visible)
-        if request.deadline_ms <= clock_ms():  # the write may have waited for a lock, or for a pooler's connection
+        # The write may have waited for a lock, or for a pooler's connection.
+        if request.deadline_ms <= clock_ms() or local.began_late:
             local.roll_back(request)
             return votes.late_vote()
         return self._run_and_vote(local, request, stored, payload)

@@ -15,8 +15,8 @@ OUT_OF_RANGE: Final = "1690"
 DROP_SNAPSHOT: Final = "IF @@in_transaction THEN COMMIT AND CHAIN; END IF"
 """Discards the snapshot that an ORM's listener may have taken before the lock. MySQL lacks this statement."""
 
-_OWN_FRACTION: Final = "0.125"
-"""The fraction of a second that distinguishes raftcoord's statement limit from the user's."""
+_OWN_EXTRA_MS: Final = 125
+"""Distinguishes raftcoord's statement limit from the user's. A binary fraction of a second compares exactly."""
 
 
 def require_sql(condition: str) -> str:
@@ -31,7 +31,8 @@ def name_sql(lock: InstanceLock, database: str) -> str:
 
 def acquire_sql(name: str, wait_ms: int, *, is_mysql: bool) -> str:
     """Return the assignment that takes the lock. MySQL waits only whole seconds."""
-    return require_sql(f"GET_LOCK({name}, {wait_ms // 1000 if is_mysql else wait_ms / 1000})")
+    wait_s = max(wait_ms // 1000, 1) if is_mysql else wait_ms / 1000
+    return require_sql(f"GET_LOCK({name}, {wait_s})")
 
 
 def release_sql(name: str) -> str:
@@ -43,13 +44,14 @@ def limit_statements_sql(limit_s: int, *, is_mysql: bool) -> tuple[str, str]:
 
     The idle limit cannot end a frozen holder's session while its statement runs. MySQL can limit only queries.
     """
+    limit_ms = limit_s * 1000 + _OWN_EXTRA_MS
     if is_mysql:
         setting = "@@session.max_execution_time"
-        own = f"{limit_s * 1000 + 125}"
+        own = str(limit_ms)
         template = "{0} = CAST(IF({0} = {1}, {2}, {0}) AS UNSIGNED)"
     else:
         setting = "@@session.max_statement_time"
-        own = f"{limit_s} + {_OWN_FRACTION}"
+        own = str(limit_ms / 1000)
         template = "{0} = IF({0} = {1}, {2}, {0})"
     return template.format(setting, 0, own), template.format(setting, own, 0)
 
