@@ -131,13 +131,16 @@ def test_field_is_added_and_rolled_back(shop: Shop, library: str, caplog: pytest
     assert_exact(shop, caplog)
 
 
-def test_control_rollback_without_waiting_loses_tips(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
-    shop.open(wallet_with("dataclass", cents=REQUIRED, tip=0), with_tip)
+def test_early_rollback_waits_until_the_field_returns(shop: Shop) -> None:
+    with_field = wallet_with("dataclass", cents=REQUIRED, tip=0)
+    shop.open(with_field, with_tip)
     with shop.prepared_branches():
         shop.change_callers(without_tip)
         shop.replace_instances(Wallet)
-    assert shop.close().shop == shop.expected.shop - 3 * 50
-    assert "Charge.tip" in caplog.text
+    advice = "declare and handle the field again"
+    until(lambda: advice in run_command(shop.config, "raftcoord status"), "the advice in the status")
+    shop.replace_instances(with_field)
+    assert_exact(shop)
 
 
 @pytest.mark.parametrize("library", ["slots", "msgspec", *nightly("dataclass", "pydantic")])

@@ -1,8 +1,7 @@
-"""A stored value is never dropped silently after a deploy or a rollback. See ``tests/participants/changes``."""
+"""A stored value is never dropped after a deploy or a rollback. See ``tests/participants/changes``."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field, make_dataclass
@@ -10,14 +9,18 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
+import msgpack
 import msgspec
 import pydantic
 import pytest
 
 from raftcoord.participants.database import DatabaseParticipant
-from raftcoord.participants.interface import ParticipantFailed
+from raftcoord.participants.interface import Commit, ParticipantFailed
 from raftcoord.participants.steps import RemoteStep
+from raftcoord.participants.stored import StoredBranch
+from raftcoord.participants.typed import make_payload_reader
 from raftcoord.types import TxId
+from raftcoord.values.snapshots import DoesNotFit
 from tests.participants.changes.judge import RIGHT, run
 
 
@@ -28,7 +31,7 @@ def test_generated_changes_keep_the_rules(seeds: range, tmp_path: Path) -> None:
             assert trial.verdict in RIGHT, trial.description
 
 
-def make_shop(directory: Path, kind: type | None, *, result: Any = None, fails: bool = False) -> Any:
+def make_shop(directory: Path, kind: type | None, *, result: Any = None) -> Any:
     class Shop(DatabaseParticipant):
         payload = kind
 
@@ -36,8 +39,7 @@ def make_shop(directory: Path, kind: type | None, *, result: Any = None, fails: 
             return result
 
         def confirm(self, connection: Any, payload: Any) -> None:
-            if fails:
-                raise KeyError("customer")
+            pass
 
         cancel = confirm
 
@@ -118,15 +120,14 @@ def define_quote(expired: list[bool], **private: Any) -> type:
 
 
 def test_unset_private_attribute_does_not_stop_an_expired_quote(deploy: Deploy) -> None:
-    quote = define_quote([True, True, False], _row=pydantic.PrivateAttr())
+    quote = define_quote([True, True, True, True, False], _row=pydantic.PrivateAttr())
     assert deploy(quote, quote, {"cents": 1}) == []
 
 
-def test_new_private_attribute_of_an_expired_quote_is_reported(deploy: Deploy) -> None:
-    new = define_quote([True, True], _total=pydantic.PrivateAttr(0))
-    ((level, line),) = deploy(define_quote([False]), new, {"cents": 1})
-    assert level == logging.ERROR
-    assert "the default of the new Quote._total" in line
+def test_new_private_attribute_of_an_expired_quote_waits(deploy: Deploy) -> None:
+    new = define_quote([True] * 4, _total=pydantic.PrivateAttr(0))
+    with pytest.raises(ParticipantFailed, match=r"the new Quote\._total cannot be computed"):
+        deploy(define_quote([False]), new, {"cents": 1})
 
 
 @pytest.mark.parametrize("is_root_model", [False, True])
@@ -142,23 +143,39 @@ def test_value_below_an_alias_still_waits_with_slots(deploy: Deploy, is_root_mod
         deploy(define(("is_discounted", bool, True)), define(), {"items": [{"is_discounted": False}]})
 
 
-def test_generated_default_is_reported(deploy: Deploy) -> None:
+def test_generated_default_waits(deploy: Deploy) -> None:
     old = make_dataclass("Charge", [("cents", int), ("id", UUID, field(default_factory=uuid4))])
-    ((level, line),) = deploy(old, Charge, {"cents": 1})
-    assert level == logging.WARNING
-    assert "Charge.id" in line
+    with pytest.raises(ParticipantFailed, match="Charge has no field 'id'"):
+        deploy(old, Charge, {"cents": 1})
 
 
-def test_field_that_was_sent_under_an_alias_is_reported(deploy: Deploy) -> None:
+def test_field_that_the_class_has_set_to_zero_waits(deploy: Deploy) -> None:
+    namespace = {"__post_init__": lambda self: setattr(self, "fee", 0)}
+    old = make_dataclass("Charge", [("cents", int), ("fee", int, 30)], namespace=namespace)
+    with pytest.raises(ParticipantFailed, match="Charge has no field 'fee'"):
+        deploy(old, Charge, {"cents": 1})
+
+
+def test_empty_list_that_nobody_sent_is_left_out(deploy: Deploy) -> None:
+    old = make_dataclass("Charge", [("cents", int), ("tags", list[str], field(default_factory=list))])
+    assert deploy(old, Charge, {"cents": 1}) == []
+
+
+def test_extras_wait_for_a_class_that_can_hold_them(deploy: Deploy) -> None:
+    old = pydantic.create_model("Charge", __config__={"extra": "allow"}, cents=(int, ...))
+    with pytest.raises(ParticipantFailed, match="no place for the stored extra fields"):
+        deploy(old, Charge, {"cents": 1, "tip": 2})
+
+
+def test_field_that_was_sent_under_an_alias_waits(deploy: Deploy) -> None:
     class Old(pydantic.BaseModel, extra="forbid"):
         is_gift: bool = pydantic.Field(True, alias="present")
 
     class New(pydantic.BaseModel, extra="forbid"):
         pass
 
-    ((level, line),) = deploy(Old, New, {"present": False})
-    assert level == logging.ERROR
-    assert "New.is_gift" in line
+    with pytest.raises(ParticipantFailed, match="New has no field 'is_gift'"):
+        deploy(Old, New, {"present": True})
 
 
 def test_struct_that_ignores_a_renamed_field_still_waits(deploy: Deploy) -> None:
@@ -170,19 +187,39 @@ def test_struct_that_ignores_a_renamed_field_still_waits(deploy: Deploy) -> None
         deploy(define(("gift_note", str, "")), define(), {"orderLines": [{}, {"giftNote": "hello"}]})
 
 
-def test_retries_of_a_failing_confirm_report_the_field_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    txids = [TxId.new() for _ in range(20)]
+def test_waiting_branch_finishes_when_its_field_returns(tmp_path: Path) -> None:
+    txid = TxId.new()
     with make_shop(tmp_path, WithTip) as shop:
-        for txid in txids:
-            shop.prepare(txid, {"cents": 1, "tip": 2})
-    with make_shop(tmp_path, Charge, fails=True) as shop:
-        for txid in txids * 2:
-            with pytest.raises(KeyError):
-                shop.commit(txid)
-    assert [each.getMessage().split()[1] for each in caplog.records] == [f"{txid}:" for txid in txids]
+        shop.prepare(txid, {"cents": 1, "tip": 2})
+    with make_shop(tmp_path, Charge) as shop, pytest.raises(ParticipantFailed, match="declare and handle the field"):
+        shop.abort(txid)
+    with make_shop(tmp_path, WithTip) as shop:
+        assert list(shop.prepared()) == [txid]
+        shop.abort(txid)
+        assert list(shop.prepared()) == []
 
 
-def test_undo_of_a_remote_step_reports_the_field(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def store_without_defaults(sent: Any, attributes: dict[str, Any]) -> StoredBranch:
+    """Return a row whose snapshot ends after the attributes."""
+    snapshot = msgpack.packb(["instance", "shop:Charge", attributes]).hex()
+    return StoredBranch.from_payload(sent)._replace(typed_payload=snapshot)
+
+
+def test_row_without_its_defaults_loses_only_an_empty_field_that_nobody_sent() -> None:
+    read = make_payload_reader(Charge)
+    assert store_without_defaults({"cents": 1}, {"cents": 1, "tip": 0}).payload(Charge, read) == Charge(1)
+    for sent, tip in (({"tip": 0}, 0), ({}, 30)):
+        with pytest.raises(DoesNotFit, match="no field 'tip'"):
+            store_without_defaults({"cents": 1, **sent}, {"cents": 1, "tip": tip}).payload(Charge, read)
+
+
+def test_row_with_a_field_that_reserve_never_received_finishes(tmp_path: Path) -> None:
+    stored = store_without_defaults({"cents": 1, "ignored": 2}, {"cents": 1})
+    with make_shop(tmp_path, msgspec.defstruct("Charge", [("cents", int)])) as shop:
+        assert shop._stored_arguments(Commit(TxId.new()), stored)[0].cents == 1
+
+
+def test_undo_of_a_remote_step_waits_for_the_field(tmp_path: Path) -> None:
     def make_step(kind: type) -> Any:
         methods = {"do": lambda self, txid, payload: None, "undo": lambda self, txid, payload, result: None}
         return closing(type("Pay", (RemoteStep,), {"payload": kind, **methods})("pay", f"sqlite:///{tmp_path}/pay.db"))
@@ -190,6 +227,5 @@ def test_undo_of_a_remote_step_reports_the_field(tmp_path: Path, caplog: pytest.
     txid = TxId.new()
     with make_step(WithTip) as step:
         step.prepare(txid, {"cents": 1, "tip": 2})
-    with make_step(Charge) as step:
+    with make_step(Charge) as step, pytest.raises(ParticipantFailed, match=r"no field 'tip'.* undo was not called"):
         step.abort(txid)
-    assert f"transaction {txid}: undo of participant pay runs without the stored Charge.tip" in caplog.text

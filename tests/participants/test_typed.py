@@ -34,6 +34,7 @@ class Cart:
 
 
 GOOD = {"customer": "alice", "lines": [{"item": "tea"}, {"item": "cup", "count": 2}]}
+NOT_FINITE = "discount must be a number, not NaN or infinity; or discount must be null, not NaN or infinity"
 
 
 def test_payload_is_converted_to_its_class() -> None:
@@ -45,16 +46,16 @@ def test_payload_is_converted_to_its_class() -> None:
     ("changes", "words"),
     [
         ({"custmer": "bob"}, "there is no field 'custmer'; did you mean 'customer'?"),
-        ({"customer": 7}, "customer must be text, not 7"),
-        ({"lines": {}}, "lines must be a list, not {}"),
+        ({"customer": 7}, "customer must be text, not an integer"),
+        ({"lines": {}}, "lines must be a list, not an object"),
         ({"lines": [{"item": "tea"}, {"count": 2}]}, "the field 'lines[1].item' is missing"),
-        ({"lines": [{"item": "tea", "count": True}]}, "lines[0].count must be an integer, not True"),
-        ({"lines": [7]}, "lines[0] must be an object with item, count, not 7"),
-        ({"discount": "10 %"}, "discount must be a number, not '10 %'; or discount must be null, not '10 %'"),
-        ({"discount": float("nan")}, "discount must be a number, not nan; or discount must be null, not nan"),
-        ({"discount": float("-inf")}, "discount must be a number, not -inf; or discount must be null, not -inf"),
-        ({"currency": "GBP"}, "currency must be one of 'EUR', 'USD', not 'GBP'"),
-        ({"notes": {"gift": 1}}, "notes['gift'] must be true or false, not 1"),
+        ({"lines": [{"item": "tea", "count": True}]}, "lines[0].count must be an integer, not a boolean"),
+        ({"lines": [7]}, "lines[0] must be an object with item, count, not an integer"),
+        ({"discount": "10 %"}, "discount must be a number, not text; or discount must be null, not text"),
+        ({"discount": float("nan")}, NOT_FINITE),
+        ({"discount": float("-inf")}, NOT_FINITE),
+        ({"currency": "GBP"}, "currency must be one of 'EUR', 'USD'"),
+        ({"notes": {"gift": 1}}, "notes[...] must be true or false, not an integer"),
         ({"lines": []}, "the cart is empty"),
     ],
 )
@@ -143,13 +144,15 @@ class Struct(msgspec.Struct, forbid_unknown_fields=True):
 
 class LooseModel(pydantic.BaseModel):
     seat: str
+    count: int = 1
 
 
 class LooseStruct(msgspec.Struct):
     seat: str
+    count: int = 1
 
 
-@pytest.mark.parametrize("kind", [Model, Struct])
+@pytest.mark.parametrize("kind", [Model, Struct, LooseModel, LooseStruct])
 @pytest.mark.parametrize(
     ("payload", "field"),
     [
@@ -164,9 +167,3 @@ def test_pydantic_and_msgspec_payloads_are_validated(kind: Any, payload: Any, fi
     assert read({"seat": "A1"}) == kind(seat="A1", count=1)
     with pytest.raises(VoteNo, match=field):
         read(payload)
-
-
-@pytest.mark.parametrize("kind", [LooseModel, LooseStruct])
-def test_class_that_ignores_unknown_fields_is_refused(kind: Any) -> None:
-    with pytest.raises(LocalProtocolError, match="must reject unknown fields"):
-        make_payload_reader(kind)

@@ -1,4 +1,4 @@
-"""Generated changes of payload and result classes, applied between ``reserve`` and its outcome.
+"""Generated changes of the classes of payloads, results and jobs, applied while a value is stored.
 
     python -m tests.participants.changes --count 2000
 

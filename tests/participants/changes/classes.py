@@ -1,4 +1,4 @@
-"""Draws two versions of a participant's classes, and writes their source."""
+"""Draws two versions of the classes of a payload, a result or a job's argument, and writes their source."""
 
 from __future__ import annotations
 
@@ -11,8 +11,17 @@ LIBRARIES: Final = {
     "slots": "@dataclass(kw_only=True, slots=True)\nclass {}:",
     "pydantic": 'class {}(pydantic.BaseModel, extra="forbid"):',
     "msgspec": "class {}(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):",
+    "lenient pydantic": "class {}(pydantic.BaseModel):",
+    "lenient msgspec": "class {}(msgspec.Struct, kw_only=True):",
 }
-NESTINGS: Final = {"none": "", "field": "Part", "list": "list[Part]", "dict": "dict[str, Part]"}
+SUBJECTS: Final = ("payload", "payload", "payload", "result", "job")
+NESTINGS: Final = {
+    "none": "",
+    "field": "Part",
+    "list": "list[Part]",
+    "dict": "dict[str, Part]",
+    "optional": "Part | None",
+}
 EDITS: Final = ("add", "add", "add required", "rename", "change default", "add private", "move")
 """A rollback reverses an edit, so each "add" is a removal too."""
 
@@ -58,10 +67,15 @@ class Version:
     nesting: str
     fields: tuple[Field, ...]
     has_private: bool = False
+    has_strict_outer: bool = False
 
     @property
     def root(self) -> str:
         return "Part" if self.nesting == "none" else "Whole"
+
+    @property
+    def outer_library(self) -> str:
+        return self.library.removeprefix("lenient ") if self.has_strict_outer else self.library
 
     def write_source(self) -> str:
         lines = [_HEAD]
@@ -74,7 +88,11 @@ class Version:
             lines += ["    _double: int = 0", "    def model_post_init(self, _): self._double = 2 * self.cents"]
         if self.nesting != "none":
             # A namesake of the changed field is always sent.
-            lines += [LIBRARIES[self.library].format("Whole"), f"    part: {NESTINGS[self.nesting]}", "    tip: int"]
+            lines += [
+                LIBRARIES[self.outer_library].format("Whole"),
+                f"    part: {NESTINGS[self.nesting]}",
+                "    tip: int",
+            ]
         return "\n".join(lines)
 
     def draw_values(self, rng: random.Random) -> dict[str, Any]:
@@ -85,17 +103,17 @@ class Version:
     def wrap(self, part: dict[str, Any]) -> dict[str, Any]:
         if self.nesting == "none":
             return part
-        return {"part": {"field": part, "list": [part], "dict": {"a": part}}[self.nesting], "tip": 1}
+        return {"part": {"list": [part], "dict": {"a": part}}.get(self.nesting, part), "tip": 1}
 
     def unwrap(self, value: Any) -> Any:
-        if self.nesting in ("none", "field"):
+        if self.nesting in ("none", "field", "optional"):
             return value if self.nesting == "none" else value.part
         return value.part[0 if self.nesting == "list" else "a"]
 
 
 class Change(NamedTuple):
     edit: str
-    is_result: bool
+    subject: str
     old: Version
     new: Version
 
@@ -107,6 +125,7 @@ def generate(rng: random.Random) -> Change:
     field = Field("tip", kind, rng.choice(kind.defaults))
     other = Field("note", KINDS[1], '""')
     old = Version(library, rng.choice(list(NESTINGS)), (other,) if edit.startswith("add") else (other, field))
+    old = replace(old, has_strict_outer=rng.random() < 0.5)
     match edit:
         case "add":
             new = replace(old, fields=(other, field))
@@ -121,5 +140,5 @@ def generate(rng: random.Random) -> Change:
             new = replace(old, has_private=True)
         case _:
             new = replace(old, library=rng.choice([each for each in LIBRARIES if each != library]))
-    is_result = edit != "add private" and rng.random() < 0.3  # the manual says that a result is not computed again
-    return Change(edit, is_result, old, new)
+    subject = "payload" if edit == "add private" else rng.choice(SUBJECTS)  # only a payload is computed again
+    return Change(edit, subject, old, new)
