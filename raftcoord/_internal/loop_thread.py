@@ -99,7 +99,14 @@ class LoopThread:
             if not result.done():
                 result.set_exception(CancelledError())
 
-        task = asyncio.create_task(run_and_set_result())
+        running = run_and_set_result()
+        try:
+            task = asyncio.create_task(running)
+        except Exception as error:  # the application's code can install a task factory in this loop
+            running.close()
+            work.close()
+            result.set_exception(error)
+            return
         self._calls.add(task)
         task.add_done_callback(on_task_done)
 

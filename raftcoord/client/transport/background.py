@@ -38,10 +38,15 @@ class BackgroundLoop:
         """Run ``call`` in the background loop, and wait for its result."""
         # A concurrent Future keeps its lock if its waiter is interrupted, and would then block the loop permanently.
         is_done = Event()
-        tasks = list[asyncio.Task[_T]]()
+        tasks = list[asyncio.Future[_T]]()
 
         def start(work: Coroutine[Any, Any, _T]) -> None:
-            tasks.append(asyncio.create_task(work))
+            try:
+                tasks.append(asyncio.create_task(work))
+            except Exception as error:  # an event loop policy can install a task factory
+                work.close()
+                tasks.append(asyncio.Future())
+                tasks[0].set_exception(error)
             tasks[0].add_done_callback(lambda _: is_done.set())
 
         def cancel() -> None:
