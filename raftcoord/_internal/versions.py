@@ -22,6 +22,8 @@ TESTED: Final = {
     "pymongo": ("4.17", "4.21"),
 }
 """The tested range of each package: lower bound (inclusive) and upper bound (exclusive)."""
+_OLDEST: Final = {"asyncmy": "0.3"}
+"""The oldest suitable version of the packages without a tested range whose older versions lack a name."""
 
 
 def find_untested(*names: str) -> list[str]:
@@ -48,7 +50,12 @@ def make_unsupported_error(package: str, missing: str) -> ConfigError:
     installed = f"this version of {package}"
     with suppress(metadata.PackageNotFoundError):
         installed = f"{package} {_get_version(package)}"
-    wanted = "{}>={},<{}".format(package, *TESTED[package]) if package in TESTED else f"another version of {package}"
+    if package in TESTED:
+        wanted = "{}>={},<{}".format(package, *TESTED[package])
+    elif package in _OLDEST:
+        wanted = f"{package}>={_OLDEST[package]}"
+    else:
+        wanted = f"another version of {package}"
     return ConfigError(
         f"raftcoord needs {missing}, which {installed} does not have. Nothing was changed. Upgrade raftcoord, or "
         f"install {wanted}"

@@ -126,3 +126,10 @@ def test_sqlalchemy_is_refused_if_statements_hide_their_entity(monkeypatch: pyte
     monkeypatch.setattr("sqlalchemy.orm.Bundle.__clause_element__", lambda self: sqlalchemy.column("id"))
     with pytest.raises(ConfigError, match="plugin_subject"):
         internals.check_names()
+
+
+def test_refusal_of_asyncmy_names_the_oldest_tested_version() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    (wanted,) = (each for each in extras["test"] if each.startswith("asyncmy"))
+    with pytest.raises(ConfigError, match=f"install {wanted}$"):
+        versions.require_names("asyncmy", object(), "_transport")
