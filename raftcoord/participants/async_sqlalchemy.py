@@ -7,31 +7,33 @@ while its thread waits. In a web server this is the server's loop, to which the 
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, wait
+from concurrent.futures import CancelledError
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from sqlalchemy import event
 from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
+from raftcoord._internal.loop_call import LOOP_CHECK_S, LoopCall
 from raftcoord._internal.user_code import await_result, name_of, run_in_loop
 from raftcoord.databases.failures import transient_cause
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.timeouts import statement_timeout
 from raftcoord.errors import ConfigError
+from raftcoord.participants import deadlines
 from raftcoord.participants.async_drivers import SESSIONS, find_worker_thread
+from raftcoord.participants.checkout import Checkout
 from raftcoord.participants.connections import STATEMENT_TIMEOUT_S
 from raftcoord.participants.dispatch import Replies
 from raftcoord.participants.orm import QueryInterrupted
-from raftcoord.participants.sqlalchemy import _Checkout, _SqlAlchemyConnection, translate_errors
+from raftcoord.participants.sqlalchemy import _SqlAlchemyConnection, translate_errors
 
-_LOOP_CHECK_S: Final = 0.2
-"""How often a waiting thread checks that the loop is still running (s)."""
 _LOOP_STOPPED: Final = "the event loop that called serve_in_thread is not running"
 
 _T = TypeVar("_T")
@@ -61,8 +63,7 @@ def find_async_engine(factory: Any) -> AsyncEngine:
 def _track(method: Callable[..., Any]) -> Any:
     def execute(self: _AsyncCheckout, *arguments: Any, **keywords: Any) -> Any:
         task: Any = asyncio.current_task()
-        if self.has_function_ended and _ended.get() is not self:
-            raise InvalidRequestError("the participant's function has ended, so its tasks cannot use the connection")
+        self.check_access()
         self.waiting_tasks.append(task)
         try:
             return method(self, *arguments, **keywords)
@@ -72,21 +73,27 @@ def _track(method: Callable[..., Any]) -> Any:
     return execute
 
 
-class _AsyncCheckout(_Checkout):
+class _AsyncCheckout(Checkout):
     """Keeps the tasks of an ended function off the connection. ``asyncio.gather`` leaves them running after an error.
 
     Their writes would otherwise follow the rollback of a no vote, and be committed.
     """
 
     has_function_ended = False
+    is_given_up = False
+    """Whether the thread has stopped waiting. The function's next statement would take a connection from the pool."""
 
-    execute = _track(_Checkout.execute)
-    scalar = _track(_Checkout.scalar)
-    exec_driver_sql = _track(_Checkout.exec_driver_sql)
+    execute = _track(Checkout.execute)
+    scalar = _track(Checkout.scalar)
+    exec_driver_sql = _track(Checkout.exec_driver_sql)
 
     @cached_property
     def waiting_tasks(self) -> list[asyncio.Task[Any]]:
         return []
+
+    def check_access(self) -> None:
+        if self.is_given_up or (self.has_function_ended and _ended.get() is not self):
+            raise InvalidRequestError("the participant's function has ended, so its tasks cannot use the connection")
 
     async def exclude_other_tasks(self) -> None:
         self.has_function_ended = True
@@ -94,7 +101,7 @@ class _AsyncCheckout(_Checkout):
         for task in self.waiting_tasks:
             task.cancel()  # SQLAlchemy then closes the connection
         while self.waiting_tasks:
-            await asyncio.wait(self.waiting_tasks, timeout=_LOOP_CHECK_S)
+            await asyncio.wait(self.waiting_tasks, timeout=LOOP_CHECK_S)
 
 
 class _FunctionConnection(AsyncConnection):
@@ -103,6 +110,7 @@ class _FunctionConnection(AsyncConnection):
     has_lent_driver = False
 
     async def get_raw_connection(self) -> Any:
+        cast("_AsyncCheckout", self.sync_connection).check_access()
         self.has_lent_driver = True
         return await super().get_raw_connection()
 
@@ -135,44 +143,27 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
     def _record_invalidation(self, driver: object, record: object, error: BaseException | None) -> None:
         self._is_interrupted |= isinstance(error, asyncio.CancelledError | TimeoutError)
 
-    def _start(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
-        """Run ``work`` in a new task. If the task is cancelled, the future raises ConnectionLost."""
-        future: Future[_T] = Future()
-        context = self._context
-        tasks: list[asyncio.Task[None]] = []  # the loop keeps only weak references
-
-        async def run() -> None:
-            try:
-                future.set_result(await work())
-            except (asyncio.CancelledError, GeneratorExit):
-                raise
-            except BaseException as error:  # SystemExit would stop the server's loop
-                future.set_exception(error)
-
-        def on_done(task: object) -> None:
-            tasks.clear()
-            if not future.done():
-                future.set_exception(ConnectionLost("the event loop has cancelled the participant's task"))
-
-        def create_task() -> None:
-            tasks.append(self._loop.create_task(run(), name="raftcoord participant", context=context))
-            tasks[0].add_done_callback(on_done)
-
-        try:
-            self._loop.call_soon_threadsafe(create_task)
-        except RuntimeError:
-            raise ConnectionLost(_LOOP_STOPPED) from None
-        return future
-
-    def _wait(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        """Run ``work`` in the loop, and return its result. Raises ConnectionLost if the loop stops."""
+    def _wait(
+        self, work: Callable[[], Coroutine[Any, Any, _T]], wait: Callable[[LoopCall[_T]], object] = LoopCall.wait
+    ) -> _T:
+        """Run ``work`` in the loop, and return its result. Raises ConnectionLost if the loop stops or cancels it."""
         if self._loop.is_running():
-            future = self._start(work)
-            while self._loop.is_running() and not wait([future], _LOOP_CHECK_S).done:
-                pass
-            if future.done():
-                return future.result()
+            running = LoopCall(self._loop, work, self._context)
+            wait(running)
+            if running.future.done():
+                try:
+                    return running.future.result()
+                except CancelledError:
+                    raise ConnectionLost("the event loop has cancelled the participant's task") from None
         raise ConnectionLost(_LOOP_STOPPED)
+
+    def _prepare_to_cancel(self) -> None:
+        """Make ``call`` close the connection, and end a query of SQLite, whose thread ignores the cancellation."""
+        self._is_interrupted = True
+        driver = self.make_driver_session().connection
+        if isinstance(driver, sqlite3.Connection):
+            with suppress(sqlite3.ProgrammingError):  # it is closed
+                driver.interrupt()
 
     def _run(self, work: Callable[[], _T]) -> _T:
         if asyncio._get_running_loop() is self._loop:  # an outer call has entered the loop
@@ -202,15 +193,17 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         return replies
 
     def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        wait = partial(deadlines.wait_or_cancel, before_cancel=self._prepare_to_cancel)
         try:
             with translate_errors():
-                result = self._wait(lambda: self._call_and_commit(function, *arguments, **keywords))
+                result = self._wait(lambda: self._call_and_commit(function, *arguments, **keywords), wait)
         except Exception as error:
             if self._is_interrupted and not isinstance(error, ConnectionLost):
                 raise _make_interruption_error(function, f"raised {type(error).__name__}") from error
             raise
         finally:
             if self._is_interrupted:
+                self._connection.is_given_up = True
                 self.close()  # the loop may still be closing it, so no statement may follow
         if self._is_interrupted:
             raise _make_interruption_error(function, "returned")
@@ -220,17 +213,18 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         connection = _FunctionConnection(self._async_engine, self._connection)
         session = self._make_session(bind=connection, join_transaction_mode="create_savepoint")
         try:
-            try:
-                result = await await_result(function, session, *arguments, **keywords)
-            except Exception as error:
-                is_retried = transient_cause(error) is not None or self.make_driver_session().is_closed()
-                if connection.has_lent_driver and not is_retried:  # its tasks may still be writing
-                    self._is_interrupted = True
-                    await connection.invalidate()
-                raise
-            finally:
-                await self._connection.exclude_other_tasks()
-            await session.commit()
+            with self._watch_call(), self._connection.refuse_dropped_writes(session.sync_session):
+                try:
+                    result = await await_result(function, session, *arguments, **keywords)
+                except Exception as error:
+                    is_retried = transient_cause(error) is not None or self.make_driver_session().is_closed()
+                    if connection.has_lent_driver and not is_retried:  # its tasks may still be writing
+                        self._is_interrupted = True
+                        await connection.invalidate()
+                    raise
+                finally:
+                    await self._connection.exclude_other_tasks()
+                await session.commit()
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise
@@ -246,13 +240,13 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
         driver_session = self._driver_session
         with suppress(ConnectionLost):
             if driver_session is None or not self._loop.is_running() or asyncio._get_running_loop() is self._loop:
-                self._start(close_in_loop)
+                LoopCall(self._loop, close_in_loop, self._context)
             else:
                 with statement_timeout(driver_session, STATEMENT_TIMEOUT_S):
                     self._wait(close_in_loop)
         if self._is_interrupted and (thread := find_worker_thread(self.driver)):
             while thread.is_alive() and self._loop.is_running():  # sqlite3 crashes if two threads close a connection
-                thread.join(_LOOP_CHECK_S)
+                thread.join(LOOP_CHECK_S)
         if driver_session is not None:
             driver_session.close()
 

@@ -14,7 +14,7 @@ import logging
 import random
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -59,8 +59,6 @@ class Outcome:
 class Application(Protocol):
     """A service with empty tables. Its constructor receives a database's URL and a sequence's features."""
 
-    LISTED: Mapping[str, Sequence]
-    """A sequence for each difference that the manual lists."""
     MAY_BE_REFUSED: tuple[str, ...]
     """The actions that a participant may refuse, if it then stores nothing."""
 
@@ -216,8 +214,7 @@ def main() -> int:
     for name in options.databases:
         with _new_database(name) as url:
             differences = list(find_differences(kind, url, range(options.seed, options.seed + options.count)))
-            listed = [title for title, sequence in kind.LISTED.items() if compare(kind, url, sequence)]
-        print(f"{name}: {len(differences)} of {options.count} sequences differ; listed: {'; '.join(listed) or 'none'}")
+        print(f"{name}: {len(differences)} of {options.count} sequences differ")
         for each in differences[: options.show]:
             print(each)
         status |= bool(differences)

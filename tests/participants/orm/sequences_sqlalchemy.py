@@ -10,9 +10,8 @@ from typing import Any, ClassVar
 
 import sqlalchemy as sa
 from sqlalchemy import event, orm
-from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from tests.participants.orm.sequences import Call, Sequence
 from tests.participants.orm.stacks import AsyncStack, FlaskStack, ScopedStack, Stack
 
 POOLS: dict[str, dict[str, Any]] = {
@@ -50,14 +49,13 @@ def run(driver: Any, sql: str) -> None:
 
 
 class Application:
-    LISTED: ClassVar = {
-        "a listener of the engine misses the function's tenant": Sequence(
-            ("default pool", "begin"), (Call("tenant in a context variable"),)
-        ),
-        "a joined session must commit": Sequence(("default pool",), (Call("joined session only flushes"),)),
-        "a caught lock timeout skips its write": Sequence(("default pool",), (Call("catch a lock timeout"),)),
-    }
-    MAY_BE_REFUSED = ("second session rolls back first", *_LEAVING_ACTIONS)
+    MAY_BE_REFUSED = (
+        "second session rolls back first",
+        "joined session only flushes",
+        "tenant for a begin listener",
+        "another connection writes",
+        *_LEAVING_ACTIONS,
+    )
     STACK: ClassVar[type[Stack]] = Stack
     DRIVER = ""
     """SQLAlchemy's name for the driver, or "" for the stack's default."""
@@ -69,12 +67,15 @@ class Application:
             pool = "default pool"
         listeners = [each for each in LISTENERS if rng.random() < 0.35]
         actions = ["write", "schema_translate_map", "commit and roll back", "joined session commits"]
+        actions.append("joined session only flushes")
+        if rng.random() < 0.25:  # the plain program waits for the lock
+            actions.append("catch a lock timeout")
         if "reset" in listeners or "checkin" in listeners:
             actions += ["tenant in the database's session"] * 2
-        if "begin" not in listeners:
-            actions.append("tenant in a context variable")
+        actions.append("tenant for a begin listener" if "begin" in listeners else "tenant in a context variable")
         if pool not in ("StaticPool", "SingletonThreadPool"):  # their plain sessions share one transaction
             actions += ["second session rolls back", "second session rolls back first"]
+            actions += ["another connection reads", "another connection writes"]
         if issubclass(cls.STACK, ScopedStack):
             actions += _LEAVING_ACTIONS
         return (pool, *listeners), actions
@@ -92,6 +93,7 @@ class Application:
         self._kind = self._engine.dialect.name
         self._schema = f"{self._engine.url.database}_acme" if self._kind == "mysql" else "acme"
         self._last_connection: int | None = None
+        self._locked_for: set[int] = set()
         if self._kind == "sqlite":
             event.listen(self._admin, "connect", self._set_up_sqlite)
             event.listen(self._engine, "connect", self._set_up_sqlite)
@@ -166,7 +168,7 @@ class Application:
             event.listen(target, name, listener)
 
     def perform(self, session: orm.Session, action: str, number: int) -> None:
-        token = _tenant.set("acme" if action == "tenant in a context variable" else "")
+        token = _tenant.set("acme" if action in ("tenant in a context variable", "tenant for a begin listener") else "")
         try:
             self._prepare(session, action, number)
             self._sell(session, number)
@@ -204,8 +206,14 @@ class Application:
                 self._sessions.remove()
                 self._sessions.add(Sale(id=100 + number))
                 self._sessions.commit()
+            case "another connection reads":
+                with self._engine.connect() as connection:
+                    assert connection.scalar(sa.select(Sale.id).where(Sale.id == -1)) == -1
+            case "another connection writes":
+                with suppress(Exception), self._engine.begin() as connection:
+                    connection.execute(sa.insert(Sale).values(id=100 + number))
             case "catch a lock timeout":
-                self._update_locked_row(session)
+                self._update_locked_row(session, number)
 
     def _sell(self, session: orm.Session, number: int) -> None:
         own_id = {"postgresql": "pg_backend_pid()", "mysql": "CONNECTION_ID()", "sqlite": "NULL"}[self._kind]
@@ -214,16 +222,18 @@ class Application:
         session.add(Sale(id=number, note=", ".join(filter(None, marks))))
         session.flush()
 
-    def _update_locked_row(self, session: orm.Session) -> None:
+    def _update_locked_row(self, session: orm.Session, number: int) -> None:
         """Wait for a row that is locked for longer than a participant's limit, which MariaDB rounds up to 1 s."""
         if self._kind == "sqlite":  # the function's transaction has the only write lock
             return
         with self._admin.connect() as holder:
-            holder.exec_driver_sql("SELECT id FROM sales WHERE id = -1 FOR UPDATE")
-            release = threading.Timer(2.5, holder.rollback)
+            if number not in self._locked_for:  # a retry finds the row free
+                self._locked_for.add(number)
+                holder.exec_driver_sql("SELECT id FROM sales WHERE id = -1 FOR UPDATE")
+            release = threading.Timer(0.5 if self._kind == "postgresql" else 1.5, holder.rollback)
             release.start()
-            with suppress(OperationalError), session.begin_nested():
-                session.execute(sa.text("UPDATE sales SET note = 'visited' WHERE id = -1"))
+            with suppress(DBAPIError), session.begin_nested():
+                session.execute(sa.text(f"UPDATE sales SET note = 'visited by {number}' WHERE id = -1"))
             release.cancel()
             release.join()
 

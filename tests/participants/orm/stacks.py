@@ -6,15 +6,15 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache, wraps
+from functools import wraps
 from typing import Any, ClassVar
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from raftcoord._internal import user_code
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 
 _FUNCTIONS = ("reserve", "confirm", "cancel", "do", "undo")
@@ -147,7 +147,7 @@ class AsyncStack(Stack):
         return run_in_session
 
     def run(self, work: Callable[[], Any]) -> Any:
-        return run_in_loop(_start_application_loop(), work)
+        return run_in_loop(_get_application_loop(), work)
 
     def run_plainly(self, function: Callable[[Any], object]) -> None:
         async def transact() -> None:
@@ -155,13 +155,12 @@ class AsyncStack(Stack):
                 await session.run_sync(function)
                 await session.commit()
 
-        asyncio.run_coroutine_threadsafe(transact(), _start_application_loop()).result()
+        asyncio.run_coroutine_threadsafe(transact(), _get_application_loop()).result()
 
 
-@cache
-def _start_application_loop() -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="application loop", daemon=True).start()
+def _get_application_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop in which participants run too. As in a web server, they can then use the engine's pool."""
+    loop: asyncio.AbstractEventLoop = user_code.run_in_loop(None, user_code.await_result(asyncio.get_running_loop))
     return loop
 
 

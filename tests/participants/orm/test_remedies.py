@@ -1,4 +1,4 @@
-"""The differences under "Before you deploy" in docs/guides/models.md occur, and their remedies work."""
+"""The remedies that SqlAlchemyDatabase's refusals name work."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ def shop(request: pytest.FixtureRequest) -> Shop:
 
 
 @ON_POSTGRESQL
-@pytest.mark.parametrize(("listener", "schema"), [("begin", "public"), ("after_begin", "acme")])
-def test_only_the_sessions_listener_sees_the_tenant(shop: Shop, listener: str, schema: str) -> None:
+@pytest.mark.parametrize(("listener", "schemas"), [("begin", []), ("after_begin", ["acme"])])
+def test_only_the_sessions_listener_sees_the_tenant(shop: Shop, listener: str, schemas: list[str]) -> None:
     tenant = ContextVar("tenant", default="public")
 
     def select_schema(connection: Connection) -> None:
@@ -86,15 +86,15 @@ def test_only_the_sessions_listener_sees_the_tenant(shop: Shop, listener: str, s
         event.listen(shop.engine, "begin", select_schema)
     else:
         event.listen(shop.sessions, "after_begin", lambda _session, _transaction, connection: select_schema(connection))
-    assert shop.reserve(sell)
-    assert [each for each in ("public", "acme") if shop.list_sales(f"{each}.sales")] == [schema]
+    assert shop.reserve(sell) == bool(schemas)
+    assert [each for each in ("public", "acme") if shop.list_sales(f"{each}.sales")] == schemas
 
 
 # -- a second session on the connection
 
 
 @pytest.mark.parametrize(
-    ("commits", "is_refused", "expected"), [(False, False, [1]), (True, False, [1, 2]), (True, True, [])]
+    ("commits", "is_refused", "expected"), [(False, False, []), (True, False, [1, 2]), (True, True, [])]
 )
 def test_second_session_must_commit(shop: Shop, commits: bool, is_refused: bool, expected: list[int]) -> None:
     def sell(session: Session) -> None:
@@ -108,7 +108,7 @@ def test_second_session_must_commit(shop: Shop, commits: bool, is_refused: bool,
         if is_refused:
             raise VoteNo("sold out")
 
-    assert shop.reserve(sell) != is_refused
+    assert shop.reserve(sell) == bool(expected)
     assert shop.list_sales() == expected
 
 
@@ -122,7 +122,7 @@ def test_savepoint_of_the_functions_session_undoes_one_write(shop: Shop) -> None
     assert shop.list_sales() == [1, 2]
 
 
-# -- a caught lock timeout
+# -- the lock timeout
 
 
 @pytest.fixture
@@ -133,23 +133,6 @@ def holder(shop: Shop) -> Iterator[Session]:
         session.commit()
         session.get(Sale, 1, with_for_update=True)
         yield session
-
-
-@pytest.mark.parametrize(("propagates", "expected"), [(False, [1]), (True, [2])])
-def test_lock_timeout_is_retried_only_if_it_propagates(
-    shop: Shop, holder: Session, propagates: bool, expected: list[int]
-) -> None:
-    def change(session: Session) -> None:
-        try:
-            with session.begin_nested():
-                session.execute(CHANGE_SALE)
-        except OperationalError:
-            holder.rollback()
-            if propagates:
-                raise
-
-    assert shop.reserve(change)
-    assert shop.list_sales() == expected
 
 
 @ON_POSTGRESQL

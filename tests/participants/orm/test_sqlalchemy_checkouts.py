@@ -25,7 +25,7 @@ from raftcoord.participants.interface import Commit, Prepare
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from raftcoord.types import TxId, Vote
 from tests.databases.banks import new_database
-from tests.participants.orm.sequences import compare, find_differences
+from tests.participants.orm.sequences import find_differences
 from tests.participants.orm.sequences_sqlalchemy import APPLICATIONS, POOLS, Application, create_engine, run
 
 NIGHTLY = pytest.mark.nightly
@@ -102,13 +102,6 @@ def test_sequences_of_asynchronous_and_scoped_sessions_behave_as_plain_transacti
 ) -> None:
     caplog.set_level(logging.CRITICAL)  # the functions fail on purpose
     assert list(find_differences(APPLICATIONS[stack], url, range(count))) == []
-
-
-@NIGHTLY
-@pytest.mark.parametrize("kind", ["postgresql", "mariadb", "mysql"])
-@pytest.mark.parametrize("title", Application.LISTED)
-def test_listed_difference_still_exists(url: str, title: str) -> None:
-    assert compare(Application, url, Application.LISTED[title]).startswith("participant: ")
 
 
 @pytest.mark.parametrize("kind", KINDS)
