@@ -159,6 +159,8 @@ class SqlRequests(ManagedParticipant):
 
     _sessions: ThreadSessions
     _last_group_size = 1
+    _changes_isolation = False
+    """Whether a function has been found to select an isolation level in some of its calls."""
     _waiting_since: float | None = None
     """When a wait for another instance first timed out, or infinity after the warning. None after a commit."""
 
@@ -232,7 +234,8 @@ class SqlRequests(ManagedParticipant):
         A group that violates a deferred constraint gets no replies, because the error does not identify the request.
         """
         limit_s = max(map(self._time_limit_s, batch))
-        local = LocalTransaction(session, limit_s, self._ended_by, self._choose_lock(batch, limit_s))
+        lock = self._choose_lock(batch, limit_s)
+        local = LocalTransaction(session, limit_s, self._ended_by, lock, checks_every_call=self._changes_isolation)
         with session.hold_writes(local.is_rolled_back):
             try:
                 replies = self._commit(local, batch, self._serve_requests(local, batch))
@@ -247,11 +250,24 @@ class SqlRequests(ManagedParticipant):
                     self._sessions.run_after_failure(partial(self._report_if_committed, local.own_row, error))
                 raise
         self._waiting_since = None
-        try:
-            session.unlock()  # now, because an ORM's hooks can take any time
-        except (SqlError, ConnectionLost):  # the work is done, so only the session is lost
-            session.close()
+        self._end_request(session, replies)  # now, because an ORM's hooks can take any time
         return replies
+
+    def _end_request(self, session: DriverSession, replies: Replies) -> None:
+        """Release the lock, and restore the session. The work is done, so an error affects only the session."""
+        try:
+            session.end_request()
+        except (SqlError, ConnectionLost) as error:
+            session.close()
+            if isinstance(error, SqlError) and session.is_isolation_change(error):
+                self._changes_isolation = True
+                _log.error(
+                    "transaction %s: a function of participant %s has selected an isolation level with SET SESSION, "
+                    "but may have committed at the previous level. Later calls are repeated at their level. Select "
+                    "the level in configure, or in your ORM's settings",
+                    ", ".join(str(request.txid) for request, _ in replies),
+                    self._name,
+                )
 
     def _report_if_committed(self, row: OwnRow, error: Exception, session: DriverSession) -> None:
         """Log an error if a failed call has committed. A retry would find its work recorded, and report success."""

@@ -132,3 +132,18 @@ def test_each_call_gets_its_own_level(url: str, shares: bool, monkeypatch: pytes
     with closing(Probe("probe", url)) as probe:
         replies = probe.run([Prepare(TxId.new(), level, wall_ms() + 60_000) for level in levels])
     assert [vote.result["level"] for _, vote in replies] == levels
+
+
+@pytest.mark.parametrize("url", ["mysql"], indirect=True)
+@pytest.mark.parametrize("locks_rows", [False, True])
+def test_level_that_only_a_later_call_selects_is_reported_and_then_applies(
+    url: str, locks_rows: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """MySQL would need a round trip to check every call before its commit."""
+    monkeypatch.setattr(Probe, "locks_rows", locks_rows)
+    with closing(Probe("probe", url)) as probe:
+        assert probe.prepare(TxId.new(), None)
+        assert probe.prepare(missed := TxId.new(), "SERIALIZABLE")
+        assert f"transaction {missed}: a function of participant probe has selected an isolation level" in caplog.text
+        levels = [probe.prepare(TxId.new(), each).result["level"] for each in LEVELS]
+    assert levels == list(LEVELS)
