@@ -14,6 +14,7 @@ from pathlib import Path
 
 from raftcoord._internal import file_locks, permissions
 from raftcoord.errors import ConfigError
+from raftcoord.participants.outages import StoreNotReady
 from raftcoord.participants.reloaders import take_over_file
 
 
@@ -47,7 +48,7 @@ class FileLock:
         except OSError:
             holder = os.pread(self._fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             self.release()
-            raise ConfigError(
+            raise StoreNotReady(
                 f"{path} is in use by another participant (process {holder}); stop that process, or choose another "
                 "file with --db"
             ) from None

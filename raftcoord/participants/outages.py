@@ -23,6 +23,10 @@ class StoreUnavailable(ParticipantFailed):
     """A request failed because of an outage. The worker logs the outage instead of each request."""
 
 
+class StoreNotReady(ConfigError):
+    """The store is refused for a reason that can end by itself, so ``serve_in_thread`` keeps trying."""
+
+
 class NotStarted(Unavailable):
     """The instance is stopping, and returns a request that it has not started."""
 

@@ -37,7 +37,7 @@ WRONG: dict[str, tuple[str, dict[str, Any], str]] = {
     "a name that is no text": ("submit", {"payloads": {7: 1}}, "participant 7 is not a name"),
     "a set": ("submit", {"payloads": {"bank-a": {1, 2}}}, "contains a value of type set; send sorted(value)"),
     "an object": ("submit", {"payloads": {"bank-a": [object()]}}, "contains a value of type object"),
-    "a key that is no text": ("submit", {"payloads": {"bank-a": {1: 2}}}, "the key 1; keys must be text"),
+    "a key that is no text": ("submit", {"payloads": {"bank-a": {1: 2}}}, "type int; keys must be text"),
     "too large an integer": ("submit", {"payloads": {"bank-a": 1 << 64}}, "more than 64 bits"),
     "too small an integer": ("submit", {"payloads": {"bank-a": -(1 << 63) - 1}}, "more than 64 bits"),
     "half a surrogate pair": ("submit", {"payloads": {"bank-a": "\ud800"}}, "an unpaired surrogate"),

@@ -181,7 +181,7 @@ def test_uncaught_duplicate_key_is_a_plain_no(
 ) -> None:
     vote = scripted.vote(lambda db: (increment(db), insert(db)))
     assert (vote.cause, caplog.text) == (AbortCause.VOTED_NO, "")
-    assert "duplicate key error collection: shop.counters" in vote.reason
+    assert vote.reason == "E11000 duplicate key error in the index on _id"
     assert server.db.counters.count_documents({}) == 0
 
 
