@@ -7,6 +7,8 @@ A function is retried after two kinds of conflict, whatever it has returned or r
 
 Other errors are left to the function, as they are in a plain transaction. That includes NOWAIT, a shorter lock timeout
 that the function has set, and a deadlock in PostgreSQL, which ends only a savepoint.
+
+A function whose COMMIT or ROLLBACK was refused fails, even if it has caught the refusal.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.databases.failures import transient_cause, unwrap_error
 from raftcoord.databases.programs import SqlError
 from raftcoord.databases.session import DriverSession
+from raftcoord.errors import LocalProtocolError
 
 _CLOCK_MARGIN: Final = 1.1
 """A factor for measured times, because the server's clock can be faster than ours."""
@@ -26,23 +29,29 @@ _CLOCK_MARGIN: Final = 1.1
 
 @contextmanager
 def raise_caught_conflict(session: DriverSession) -> Iterator[None]:
-    """Raise the conflict of one of the block's statements, even if the block has caught or replaced it."""
+    """Raise the conflict or refusal of one of the block's statements, even if the block has caught or replaced it."""
     errors: list[tuple[Exception, float]] = []
     session.record_start()
     session.on_error = lambda error: errors.append((error, monotonic() - session.statement_started_at))
     try:
         try:
-            with session.watch_function():
+            with session.watch_function(), session.protect_transaction():
                 yield
         finally:
             session.on_error = None
     except Exception as error:
-        if transient_cause(error) is not None or (conflict := _find_conflict(session, errors)) is None:
+        deciding = None if transient_cause(error) else _choose_error(session, errors)
+        if deciding is None or deciding is error:
             raise
-    else:
-        conflict = _find_conflict(session, errors)
-    if conflict is not None:
-        raise conflict
+        raise deciding  # noqa: B904 - the function's own error did not cause it, and stays as its context
+    if (deciding := _choose_error(session, errors)) is not None:
+        raise deciding
+
+
+def _choose_error(session: DriverSession, errors: list[tuple[Exception, float]]) -> Exception | None:
+    """Return a conflict before a refusal, because a function often calls ``rollback`` only after a conflict."""
+    refusals = (error for error, _ in errors if isinstance(error, LocalProtocolError))
+    return _find_conflict(session, errors) or next(refusals, None)
 
 
 def _find_conflict(session: DriverSession, errors: list[tuple[Exception, float]]) -> Exception | None:

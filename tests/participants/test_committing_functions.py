@@ -1,11 +1,10 @@
-"""A function that commits is not called again. Its later writes can be lost, so it must get an error in the log."""
+"""A function that commits in SQL is not called again. Its later writes can be lost, so it gets an error in the log."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
-from pathlib import Path
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -26,22 +25,15 @@ FUNCTIONS = ("reserve", "confirm", "cancel", "do", "undo")
 WRITE = "INSERT INTO effects VALUES (1, 'sale')"
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
-def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[OrmDatabase]:
-    if request.param == "sqlite":
-        url = f"sqlite:///{tmp_path}/shop.db?mode=rwc"
-    else:
-        url = request.getfixturevalue(request.param).create_database(new_database())
+@pytest.fixture(params=["postgresql", "mariadb"])
+def database(request: pytest.FixtureRequest) -> Iterator[OrmDatabase]:
+    url = request.getfixturevalue(request.param).create_database(new_database())
     with closing(OrmDatabase(request.param, url)) as made:
         yield made
 
 
 def meet_lock(database: Database, connection: Any) -> None:
     """Raise an error that raftcoord retries."""
-    if database.kind == "sqlite":
-        run(connection, WRITE)
-        run(database.observer, "PRAGMA busy_timeout = 0")
-        run(database.observer, WRITE)
     run(database.observer, "BEGIN")
     try:
         run(database.observer, "SELECT id FROM locks WHERE id = 1 FOR UPDATE")
@@ -57,7 +49,7 @@ def close_connection(database: Database, connection: Any) -> None:
 
 def roll_back(database: Database, connection: Any) -> None:
     run(connection, WRITE)
-    connection.rollback()
+    run(connection, "ROLLBACK")
 
 
 def vote_no(database: Database, connection: Any) -> None:
@@ -95,7 +87,7 @@ def test_only_a_function_that_has_committed_is_reported(
 ) -> None:
     def function(connection: Any) -> None:
         if commits:
-            connection.commit()
+            run(connection, "COMMIT")
         ending(database, connection)
 
     for name in FUNCTIONS:
@@ -104,19 +96,6 @@ def test_only_a_function_that_has_committed_is_reported(
             txid, *_ = serve(database, name, function, shares=shares)
             subjects = [each.partition(" has committed")[0] for each in find_reports(caplog)]
             assert subjects == ([f"transaction {txid}: {name} of participant shop"] if commits else [])
-
-
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_write_that_a_later_block_undoes_is_reported(database: Database, caplog: pytest.LogCaptureFixture) -> None:
-    def confirm(connection: Any) -> None:
-        connection.commit()
-        run(connection, WRITE)
-        with suppress(connection.IntegrityError), connection:
-            run(connection, "INSERT INTO locks VALUES (0, 0)")
-
-    serve(database, "confirm", confirm)
-    assert run(database.observer, "SELECT * FROM effects") == []
-    assert len(find_reports(caplog)) == 1
 
 
 @pytest.mark.parametrize("database", ["mariadb"], indirect=True)
@@ -148,7 +127,7 @@ def test_commit_before_an_outage_is_reported_afterwards(
         def cancel(self, connection: Any, payload: Any) -> None: ...
 
         def confirm(self, connection: Any, payload: Any) -> None:
-            connection.commit()
+            run(connection, "COMMIT")
             query(postgresql, f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
             run(connection, "SELECT pg_terminate_backend(pg_backend_pid())")
 

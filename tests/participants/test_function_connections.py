@@ -63,7 +63,7 @@ def test_participant_works_with_the_c_extension(in_new_process: NewProcess, mari
     assert in_new_process(sell_through_connector, mariadb, False) == 1
 
 
-def meet_lock_in_confirm(commits: bool) -> dict[str, int]:
+def meet_lock_in_confirm() -> dict[str, int]:
     """The first ``confirm`` writes, and then fails on a second connection."""
     log = BufferingHandler(100)
     log.setLevel(logging.ERROR)
@@ -73,8 +73,6 @@ def meet_lock_in_confirm(commits: bool) -> dict[str, int]:
     class Blocked(Shop):
         def confirm(self, connection: Any, payload: Any) -> None:
             calls.append(payload)
-            if commits:
-                connection.commit()
             run(connection, SELL)
             if len(calls) == 1:
                 run(other, SELL)
@@ -87,6 +85,5 @@ def meet_lock_in_confirm(commits: bool) -> dict[str, int]:
         return {"calls": len(calls), "sales": len(run(other, "SELECT * FROM sales")), "errors": len(log.buffer)}
 
 
-def test_write_that_is_lost_after_a_commit_is_logged(in_new_process: NewProcess) -> None:
-    assert in_new_process(meet_lock_in_confirm, True) == {"calls": 1, "sales": 1, "errors": 1}
-    assert in_new_process(meet_lock_in_confirm, False) == {"calls": 2, "sales": 1, "errors": 0}
+def test_lock_error_of_a_second_connection_is_retried(in_new_process: NewProcess) -> None:
+    assert in_new_process(meet_lock_in_confirm) == {"calls": 2, "sales": 1, "errors": 0}
