@@ -32,6 +32,13 @@ class LockHolder(NamedTuple):
     """The statement that ends the session, or "" if that could roll back a prepared branch."""
 
 
+class NontransactionalTable(NamedTuple):
+    name: str
+    engine: str
+    convert_sql: str
+    """The statement that gives the table transactions, or "" if that could break it."""
+
+
 class ServerChecks(Checks):
     @abc.abstractmethod
     def check_durability(self) -> SqlProgram[list[Finding]]:
@@ -39,6 +46,11 @@ class ServerChecks(Checks):
 
         The session must be in autocommit mode.
         """
+
+    def list_nontransactional_tables(self) -> SqlProgram[list[NontransactionalTable]]:
+        """Return the tables in the session's database whose changes survive a rollback."""
+        yield from ()
+        return []
 
     @abc.abstractmethod
     def list_lock_holders(self) -> SqlProgram[list[LockHolder]]:

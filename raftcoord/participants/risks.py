@@ -1,18 +1,21 @@
-"""Finds the server settings that can lose a participant's commits, and the publications that its tables can stop.
+"""Finds the risks in a participant's database, for its start and for the audit.
 
-The participant's start and the audit report them as warnings. A refusal would break correct programs: a provider's
-storage can make a setting unnecessary, and a publication can feed change capture, which needs no tables.
+Settings that can lose commits, and publications that the participant's tables can stop, get a warning. A refusal would
+break correct programs: a provider's storage can make a setting unnecessary, and a publication can feed change capture,
+which needs no tables. Tables without transactions stop the start, unless the participant's class declares them.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from typing import Final
 
 from raftcoord._internal.log_once import warn_once
 from raftcoord.databases.programs import Finding, SqlError, to_text
 from raftcoord.databases.server_checks import ServerChecks
 from raftcoord.databases.session import DriverSession, execute
+from raftcoord.errors import ConfigError
 from raftcoord.participants.records import table_sql
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -47,6 +50,36 @@ def find_publications(session: DriverSession) -> list[Finding]:
     )
     statements = [f"CREATE SCHEMA IF NOT EXISTS {schema}", *table_sql(session, f"{schema}.")]
     return [Finding(what, f"on each subscriber that lacks them, run: {'; '.join(statements)}", False)]
+
+
+def find_nontransactional_tables(session: DriverSession, declared: Collection[str] = ()) -> list[Finding]:
+    """Report the tables that keep a failed function's writes, except ``declared`` ones. Raises ConnectionLost."""
+    checks = session.database.checks
+    if not isinstance(checks, ServerChecks):
+        return []
+    try:
+        found = session.run(checks.list_nontransactional_tables())
+    except SqlError:
+        return []
+    accepted = {name.casefold() for name in declared}  # some servers store names in lower case
+    tables = [table for table in found if table.name.casefold() not in accepted]
+    if not tables:
+        return []
+    names = ", ".join(f"{table.name} ({table.engine})" for table in tables)
+    what = (
+        f"these tables have no transactions, so they keep the writes of a function that is refused or retried: {names}"
+    )
+    attribute = f"nontransactional_tables = {[*declared, *(table.name for table in tables)]!r}"
+    fix = f"if the functions do not write to them, or such writes may stay, set {attribute} in the participant's class"
+    if statements := [table.convert_sql for table in tables if table.convert_sql]:
+        fix = f"run {'; '.join(statements)}, which blocks writes until each table is copied. Or, {fix}"
+    return [Finding(what, fix, False)]
+
+
+def refuse_nontransactional_tables(name: str, session: DriverSession, declared: Collection[str]) -> None:
+    """Raise ConfigError if the database of participant ``name`` has such tables that are not ``declared``."""
+    for finding in find_nontransactional_tables(session, declared):
+        raise ConfigError(f"participant {name} cannot start: {finding.what}. To fix it: {finding.fix}")
 
 
 def warn_at_start(name: str, session: DriverSession, *, is_first_start: bool) -> None:

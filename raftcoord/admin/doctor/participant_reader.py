@@ -163,9 +163,13 @@ class ParticipantReader:
         return f"DELETE FROM raftcoord_branches WHERE {aborted}; {insert}"
 
     def find_risks(self) -> list[Finding]:
-        """Return the server's unsafe settings and publications, or [] if they cannot be read."""
+        """Return the unsafe settings, publications and tables without transactions, or [] if they cannot be read."""
         try:
-            return [*risks.find_unsafe_settings(self._session), *risks.find_publications(self._session)]
+            return [
+                *risks.find_unsafe_settings(self._session),
+                *risks.find_publications(self._session),
+                *risks.find_nontransactional_tables(self._session),
+            ]
         except ConnectionLost:
             return []
 

@@ -17,8 +17,14 @@ from raftcoord.databases.mariadb.dialect import (
     quote_account,
     quote_name,
 )
-from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement
-from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks, needs_lowering
+from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, to_text
+from raftcoord.databases.server_checks import (
+    DEAD_SESSION_RISK,
+    LockHolder,
+    NontransactionalTable,
+    ServerChecks,
+    needs_lowering,
+)
 
 NO_XA: Final = Finding("the server rejects XA statements", NO_XA_ADVICE, True)
 ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
@@ -26,6 +32,11 @@ ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
 _MISSING_PRIVILEGE_CODE: Final = "1227"
 _CONVERTIBLE_ENGINES: Final = ("myisam", "aria")
 """Engines that only store rows. Others forward, discard or export them, which would end with a conversion to InnoDB."""
+_NONTRANSACTIONAL_TABLES_QUERY: Final = (
+    "SELECT t.TABLE_NAME, t.ENGINE FROM information_schema.TABLES AS t "
+    "JOIN information_schema.ENGINES AS e ON e.ENGINE = t.ENGINE WHERE t.TABLE_SCHEMA = DATABASE() "
+    "AND t.TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED') AND e.TRANSACTIONS <> 'YES' ORDER BY t.TABLE_NAME"
+)
 _MARKER_WRITE_STATEMENTS: Final = (
     "INSERT INTO raftcoord_marks (gid) VALUES ('')",
     "DELETE FROM raftcoord_marks WHERE gid = ''",
@@ -140,6 +151,18 @@ class MariaDbChecks(ServerChecks):
             fix = "raise the limit with ALTER USER ... WITH MAX_USER_CONNECTIONS"
             found.append(ConnectionLimit(_to_str(server), name, of_user, len(same), unknown or len(ours & same), fix))
         return found
+
+    def list_nontransactional_tables(self) -> SqlProgram[list[NontransactionalTable]]:
+        result = yield Statement(_NONTRANSACTIONAL_TABLES_QUERY, reads=True)
+        rows = [(to_text(name), to_text(engine)) for name, engine in result.rows]
+        # A MERGE table stops working when one of its parts is converted.
+        has_merge_table = any(engine.lower() == "mrg_myisam" for _, engine in rows)
+        tables = []
+        for name, engine in rows:
+            can_convert = engine.lower() in (*_CONVERTIBLE_ENGINES, "memory") and not has_merge_table
+            sql = f"ALTER TABLE {quote_name(name)} ENGINE = InnoDB" if can_convert else ""
+            tables.append(NontransactionalTable(name, engine, sql))
+        return tables
 
     def list_lock_holders(self) -> SqlProgram[list[LockHolder]]:
         try:
