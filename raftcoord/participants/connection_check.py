@@ -75,7 +75,7 @@ def verify_not_prepared(session: DriverSession, records: Records, txid: TxId) ->
 
     The nodes would record damage, and the operator would apply a commit that ``confirm`` later applies too.
     """
-    if session.run(session.dialect.may_be_behind()):
+    if session.run(session.dialect.may_be_behind()) or session.run(session.dialect.is_following()):
         raise DatabaseNotReady(
             f"the server is read-only or follows another one, and has not received transaction {txid}. Use the "
             "primary, or stop this server's replication if it has been promoted"
