@@ -19,12 +19,18 @@ from tests.support.until import until
 
 _LOCK_ROWS = 300
 """InnoDB rolls back the smaller of two deadlocked transactions, so the rival changes this many rows."""
+_OWN_DEPTH = 9
+"""Gives an action's own savepoint a name that differs from those of the program."""
 
 
 def run(connection: Any, sql: str) -> list[Any]:
     cursor = connection.cursor()
     cursor.execute(sql)
     return list(cursor.fetchall()) if cursor.description else []
+
+
+class RollBack(Exception):
+    """Leaves a block, and so rolls its savepoint back."""
 
 
 @dataclass
@@ -69,14 +75,21 @@ class Database:
                 self._unread_cursors.pop().close()
 
     def is_fatal(self, action: Action) -> bool:
-        """Return whether a plain transaction can fail because of this action."""
+        """Return whether a request may be refused because of this action."""
         if action in (Action.VIOLATION, Action.LOCK_TIMEOUT):
             return self.kind == "postgresql"
-        return action in FAULTS
+        if action is Action.DEADLOCK:  # it is retried where it ends the transaction
+            return self.kind in ("postgresql", "sqlite")
+        return action in FAULTS and action is not Action.NESTED_DEADLOCK
 
     def perform(self, connection: Any, function: Function, call: Call, depth: int = 0) -> None:
         for each in function:
-            if isinstance(each, Savepoint):
+            if isinstance(each, Savepoint) and each.is_block and isinstance(connection, sqlite3.Connection):
+                with suppress(RollBack), connection:
+                    self.perform(connection, each.actions, call, depth + 1)
+                    if not each.is_kept:
+                        raise RollBack
+            elif isinstance(each, Savepoint):
                 with self._savepoint(connection, depth, is_kept=each.is_kept):
                     self.perform(connection, each.actions, call, depth + 1)
                 call.has_committed |= self.kind == "sqlite" and not self.get_driver(connection).in_transaction
@@ -98,7 +111,11 @@ class Database:
     @contextmanager
     def _savepoint(self, connection: Any, depth: int, *, is_kept: bool) -> Iterator[None]:
         run(connection, f"SAVEPOINT own{depth}")
-        yield
+        try:
+            yield
+        except Exception:
+            run(connection, f"ROLLBACK TO SAVEPOINT own{depth}")
+            raise
         if not is_kept:
             run(connection, f"ROLLBACK TO SAVEPOINT own{depth}")
         run(connection, f"RELEASE SAVEPOINT own{depth}")
@@ -115,6 +132,17 @@ class Database:
         match action:
             case Action.WRITE:
                 self._run(connection, f"INSERT INTO effects VALUES ({call.request}, '{call.function}')")
+            case Action.BLOCKED_WRITE:
+                if call.has_faults and self.kind != "sqlite":  # there, the function has the only lock
+                    self._catch_own_lock_timeout(connection)
+                else:
+                    self._perform_action(connection, Action.WRITE, call)
+            case Action.NESTED_DEADLOCK if self.kind != "sqlite":
+                with _expect_error(), self._savepoint(connection, _OWN_DEPTH, is_kept=True):
+                    self.cause_deadlock(connection)
+            case Action.COMMIT | Action.ROLLBACK:
+                with suppress(Exception):
+                    self._try_to_end(connection, action)
             case Action.READ | Action.READ_ELSEWHERE:
                 sql = f"SELECT count(*) FROM effects WHERE request <> {call.request} OR name <> '{call.function}'"
                 ((count,),) = self._run(connection, sql) if action is Action.READ else run(self.observer, sql)
@@ -165,6 +193,18 @@ class Database:
             return
         with self.rival_transaction():
             self._catch(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE NOWAIT")
+
+    def _catch_own_lock_timeout(self, connection: Any) -> None:
+        """Without raftcoord, the function would wait for the rival, and then write."""
+        with self.rival_transaction(), _expect_error(), self._savepoint(connection, _OWN_DEPTH, is_kept=True):
+            self._run(connection, "SELECT id FROM locks WHERE id = 2 FOR UPDATE")
+
+    def _try_to_end(self, connection: Any, action: Action) -> None:
+        """Use the ways to end a transaction that raftcoord can refuse. In psycopg2, that needs its own connection."""
+        if isinstance(connection, sqlite3.Connection) or (self.target == self.url and hasattr(connection, "__dict__")):
+            getattr(connection, action.name.lower())()
+        elif self.kind == "sqlite":
+            self._run(connection, action.name)
 
     def cause_deadlock(self, connection: Any) -> None:
         """Raise the error of a deadlock, of which ``connection`` is the victim."""

@@ -3,9 +3,8 @@
 - A refused request leaves nothing.
 - Every other request has the effect of ``reserve`` once, and that of ``confirm`` or ``cancel`` once.
 - Each call sees the rows of every earlier call.
-- A request is refused only if a plain transaction could fail too.
-
-This module uses only names that release 0.11 has, so that it can judge that release too.
+- A request is refused only if a plain transaction could fail too, or if its function tries to end the transaction.
+- A write that raftcoord's lock timeout has prevented is stored by a retry, and a deadlock refuses no request.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import pkgutil
+import sqlite3
 import sys
 import warnings
 from collections import Counter
@@ -85,7 +86,8 @@ def check_driver(row: Row, database: Database) -> None:
 
     class Probe(DatabaseParticipant):
         def reserve(self, connection: Any, payload: Any) -> None:
-            modules.append(database.get_driver(connection).__class__.__module__)
+            driver = database.get_driver(connection)
+            modules.append("sqlite3" if isinstance(driver, sqlite3.Connection) else driver.__class__.__module__)
             loops.append(asyncio._get_running_loop())
 
         def confirm(self, connection: Any, payload: Any) -> None: ...

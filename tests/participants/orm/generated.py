@@ -8,12 +8,8 @@ from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
 
-from tests.participants.generated.actions import Database
+from tests.participants.generated.actions import Database, RollBack
 from tests.participants.orm.services import DjangoService
-
-
-class _RollBack(Exception):
-    pass
 
 
 class OrmDatabase(Database):
@@ -49,10 +45,10 @@ class OrmDatabase(Database):
 
     @contextmanager
     def _savepoint(self, connection: Any, depth: int, *, is_kept: bool) -> Iterator[None]:
-        with suppress(_RollBack), self._service.savepoint(connection):
+        with suppress(RollBack), self._service.savepoint(connection):
             yield
             if not is_kept:
-                raise _RollBack
+                raise RollBack
 
     def _reconnect(self, connection: Any) -> None:
         """Do what the ORM's users do to continue after a lost connection."""
