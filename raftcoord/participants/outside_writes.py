@@ -1,8 +1,4 @@
-"""Refuses a function's writes through the other connections of its SQLAlchemy engine.
-
-Such a write would stay after a no vote, and be repeated in a retry. The database decides what a write is: each of these
-connections is read-only while the function uses it. A context variable identifies the function and its tasks, so the
-application's other requests send no additional statement.
+"""Refuses a function's writes through the other connections of its SQLAlchemy engine; see read_only.py.
 
 A statement that bypasses SQLAlchemy, as on a ``raw_connection()``, is stopped only if the function has checked its
 connection out.
@@ -11,28 +7,24 @@ connection out.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from contextvars import ContextVar
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.pool import PoolProxiedConnection
 from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepointClause, SavepointClause
 
 from raftcoord.databases import drivers
-from raftcoord.databases.failures import _candidate_error_codes
 from raftcoord.databases.session import NO_BRANCH
-from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.checkout import Checkout
+from raftcoord.participants.read_only import READ_ONLY_CODES, Call, find_call, find_codes, run_on_driver, track_call
 
 _WHY: Final = (
     "a participant's function has tried to write, or to lock a row, through another session or connection of its "
     "engine. That write would stay after a no vote, so it was not stored. Use the session that the function receives. "
     "If the write must stay, use a second engine"
 )
-_READ_ONLY_CODES: Final = frozenset({"25006", "1792", "SQLITE_READONLY"})
 _NEEDS_TOP_LEVEL_CODE: Final = "25001"
 """PostgreSQL's error for VACUUM in a transaction, or for a new isolation level in a savepoint."""
 _IN_TRANSACTION_CODE: Final = "1568"
@@ -47,22 +39,6 @@ _INFO_KEY: Final = "raftcoord_read_only"
 """The key of a ``_ReadOnlySession`` in a pooled connection's ``info``."""
 
 
-@dataclass
-class _Call:
-    dialect: Dialect
-    """An engine shares its dialect only with its ``execution_options()`` copies."""
-    is_running: bool = True
-    refusal: LocalProtocolError | None = None
-
-    def refuse(self) -> NoReturn:
-        self.refusal = LocalProtocolError(_WHY)
-        raise self.refusal
-
-
-_calls: Final[ContextVar[tuple[_Call, ...]]] = ContextVar("raftcoord_calls", default=())
-"""The functions that this context runs, or was copied from. One can call another participant."""
-
-
 def watch_engine(engine: Engine) -> None:
     """Add the listeners that ``refuse_outside_writes`` needs, unless the engine has them."""
     for name, listener in _LISTENERS.items():
@@ -70,34 +46,18 @@ def watch_engine(engine: Engine) -> None:
             event.listen(engine, name, listener, insert=True)
 
 
-@contextmanager
-def refuse_outside_writes(engine: Engine) -> Iterator[None]:
+def refuse_outside_writes(engine: Engine) -> AbstractContextManager[None]:
     """Raise LocalProtocolError if the block or one of its tasks tries such a write, even if it catches the error."""
     pool = engine.pool  # dispose() replaces it
     if "connect" not in vars(pool):
         # A checkout listener would count as the application's, and those cost round trips elsewhere.
         pool.connect = partial(_check_out, engine.dialect, pool.connect)  # type: ignore[method-assign]
-    call = _Call(engine.dialect)
-    token = _calls.set((*_calls.get(), call))
-    try:
-        yield
-    finally:
-        call.is_running = False
-        _calls.reset(token)
-        if call.refusal is not None:
-            raise call.refusal
-
-
-def _find_call(dialect: Dialect) -> _Call | None:
-    for call in reversed(_calls.get()):
-        if call.is_running and call.dialect is dialect:
-            return call
-    return None
+    return track_call(Call(engine.dialect, _WHY))  # only the engine's execution_options() copies share its dialect
 
 
 def _check_out(dialect: Dialect, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
     pooled = connect()
-    if (call := _find_call(dialect)) is None:
+    if (call := find_call(dialect)) is None:
         return pooled
     if dialect.name == "postgresql":
         pooled.commit = partial(_commit_unless_written, call, pooled.dbapi_connection)  # type: ignore[method-assign]
@@ -120,7 +80,7 @@ def _execute(name: str, *arguments: Any) -> bool:
     except NotImplementedError:  # SQLAlchemy is inspecting the server on its first connection
         return False
     dialect = connection.dialect
-    if (call := _find_call(dialect)) is None:
+    if (call := find_call(dialect)) is None:
         if _INFO_KEY in info:
             info[_INFO_KEY].resume_writing()
         return False
@@ -130,9 +90,9 @@ def _execute(name: str, *arguments: Any) -> bool:
             if not any(listener(*arguments) for listener in later):
                 getattr(dialect, name)(*arguments)
     except Exception as error:
-        if _find_codes(error) & _READ_ONLY_CODES:
+        if find_codes(error) & READ_ONLY_CODES:
             call.refuse()
-        if _NEEDS_TOP_LEVEL_CODE in _find_codes(error) and dialect.name == "postgresql":
+        if _NEEDS_TOP_LEVEL_CODE in find_codes(error) and dialect.name == "postgresql":
             return False
         raise
     return True
@@ -141,7 +101,7 @@ def _execute(name: str, *arguments: Any) -> bool:
 _LISTENERS: Final = {name: partial(_execute, name) for name in ("do_execute", "do_executemany", "do_execute_no_params")}
 
 
-def _restrict(call: _Call, connection: Connection, context: Any) -> AbstractContextManager[None]:
+def _restrict(call: Call, connection: Connection, context: Any) -> AbstractContextManager[None]:
     """Return a context manager in which the statement of ``context`` cannot write."""
     if isinstance(getattr(context.compiled, "statement", None), _SAVEPOINT_CLAUSES):
         return nullcontext()  # releasing raftcoord's savepoint would release the application's too
@@ -163,25 +123,25 @@ def _read_only_statement(pooled: PoolProxiedConnection) -> Iterator[None]:
     session = drivers.sync_or_async_session(pooled.driver_connection, NO_BRANCH)
     is_alone = driver.autocommit and not session.is_in_transaction()
     if is_alone:
-        _run(driver, "BEGIN READ ONLY")
+        run_on_driver(driver, "BEGIN READ ONLY")
     else:
-        _run(driver, _SAVEPOINT, "SET TRANSACTION READ ONLY")
+        run_on_driver(driver, _SAVEPOINT, "SET TRANSACTION READ ONLY")
     try:
         yield
     except Exception as error:
         with suppress(Exception):  # after other errors of the server, the application's rollback ends the savepoint
             if is_alone:
-                _run(driver, "ROLLBACK")
-            elif _find_codes(error) & {*_READ_ONLY_CODES, _NEEDS_TOP_LEVEL_CODE}:
-                _run(driver, f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}")
+                run_on_driver(driver, "ROLLBACK")
+            elif find_codes(error) & {*READ_ONLY_CODES, _NEEDS_TOP_LEVEL_CODE}:
+                run_on_driver(driver, f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}")
             elif not session.is_failed():
-                _run(driver, f"RELEASE {_SAVEPOINT}")
+                run_on_driver(driver, f"RELEASE {_SAVEPOINT}")
         raise
     if not session.has_ended():
-        _run(driver, "COMMIT" if is_alone else f"RELEASE {_SAVEPOINT}")
+        run_on_driver(driver, "COMMIT" if is_alone else f"RELEASE {_SAVEPOINT}")
 
 
-def _commit_unless_written(call: _Call, driver: Any) -> None:
+def _commit_unless_written(call: Call, driver: Any) -> None:
     """Commit, unless a statement that has bypassed SQLAlchemy has written."""
     if call.is_running and _has_transaction_id(driver):
         driver.rollback()
@@ -191,7 +151,7 @@ def _commit_unless_written(call: _Call, driver: Any) -> None:
 
 def _has_transaction_id(driver: Any) -> bool:
     try:
-        return _run(driver, "SELECT txid_current_if_assigned()")[0][0] is not None
+        return run_on_driver(driver, "SELECT txid_current_if_assigned()")[0][0] is not None
     except Exception:  # a failed transaction stores nothing
         driver.rollback()
         return False
@@ -221,17 +181,17 @@ class _ReadOnlySession:
             query = f"SELECT {variable}"
             if connection is not None and self._is_in_transaction():
                 self._writable = connection.get_transaction()
-        self._original = int(_run(self._driver, query)[0][0])
+        self._original = int(run_on_driver(self._driver, query)[0][0])
         self._info[_INFO_KEY] = self
         if self._record is not None:  # it is detached otherwise
             self._record.finalize_callback.append(self._check_in)
-        _run(self._driver, f"{self._setting} = 1")
+        run_on_driver(self._driver, f"{self._setting} = 1")
 
     def _is_in_transaction(self) -> bool:
         try:
-            _run(self._driver, "SET TRANSACTION READ ONLY")
+            run_on_driver(self._driver, "SET TRANSACTION READ ONLY")
         except Exception as error:
-            if _IN_TRANSACTION_CODE not in _find_codes(error):
+            if _IN_TRANSACTION_CODE not in find_codes(error):
                 raise
             return True
         return False
@@ -241,7 +201,7 @@ class _ReadOnlySession:
         return self._writable is not None and self._writable.is_active
 
     def resume_writing(self) -> None:
-        _run(self._driver, f"{self._setting} = {self._original}")
+        run_on_driver(self._driver, f"{self._setting} = {self._original}")
         del self._info[_INFO_KEY]
         if not (self._is_sqlite or self.has_writable_transaction()):
             self._driver.commit()  # a transaction that the function has begun would stay read-only
@@ -256,23 +216,11 @@ class _ReadOnlySession:
 
 
 @contextmanager
-def _undo_writes(call: _Call, pooled: PoolProxiedConnection) -> Iterator[None]:
+def _undo_writes(call: Call, pooled: PoolProxiedConnection) -> Iterator[None]:
     """Roll a statement back if the server has counted it as a write."""
     driver = pooled.dbapi_connection
-    before = _run(driver, _SAVEPOINT, _COUNT_WRITES)
+    before = run_on_driver(driver, _SAVEPOINT, _COUNT_WRITES)
     yield
-    if _run(driver, _COUNT_WRITES) != before:
-        _run(driver, f"ROLLBACK TO {_SAVEPOINT}")
+    if run_on_driver(driver, _COUNT_WRITES) != before:
+        run_on_driver(driver, f"ROLLBACK TO {_SAVEPOINT}")
         call.refuse()
-
-
-def _run(driver: Any, *statements: str) -> list[Any]:
-    """Return the rows of the last statement. SQLAlchemy's listeners do not run."""
-    with closing(driver.cursor()) as cursor:
-        for sql in statements:
-            cursor.execute(sql)
-        return list(cursor.fetchall()) if cursor.description else []
-
-
-def _find_codes(error: BaseException) -> set[str]:
-    return set(_candidate_error_codes(error))
