@@ -274,8 +274,7 @@ class SqlRequests(ManagedParticipant):
         if row.is_visible(session):
             _log.error(
                 "transaction %s: %s of participant %s has committed by itself, so it is not called again, and its "
-                "later writes may be lost. Check this transaction's data, and remove commit, `with connection:`, "
-                "executescript and DDL from the function",
+                "later writes may be lost. Check this transaction's data, and remove COMMIT and DDL from the function",
                 row.request.txid,
                 self._functions[type(row.request)],
                 self._name,
@@ -489,8 +488,8 @@ class SqlRequests(ManagedParticipant):
         """Return the exception for a function whose savepoint cannot be ended."""
         why = (
             f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
-            f"continued after an error ({describe_error(error)}): remove commit, rollback and `with connection:` "
-            "from the function, and let deadlocks and other errors that end the transaction propagate"
+            f"continued after an error ({describe_error(error)}): remove COMMIT, ROLLBACK and DDL from the "
+            "function, and let errors that end the transaction propagate"
         )
         return TransactionEnded(request, ParticipantFailed(why))
 
