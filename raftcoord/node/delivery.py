@@ -3,6 +3,9 @@
 Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered backoff, and immediately
 when the participant connects. Retries may fail indefinitely, so they use at most half of the requests in flight.
 
+An outcome goes to the instance that voted (voters.py). Any instance can get it if the voter has disconnected, reports
+an outage, has stopped answering, or has given up the branch after several failures.
+
 If a branch answers that it cannot carry out the outcome, that is damage. It is recorded in the ledger and logged once
 as critical, and never counts as an acknowledgement. The node continues to send the outcome, slowly and without delaying
 others, until the branch carries it out or an operator acknowledges the damage.
@@ -33,6 +36,7 @@ from raftcoord.node.completion import AckBatcher
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import DeliveryFailure, ParticipantSession, Sessions
 from raftcoord.node.timers import Timer, TimerQueue
+from raftcoord.node.voters import Voters
 from raftcoord.telemetry.events import Acknowledged, Damaged, Delivering, Postponed
 from raftcoord.types import State, TxId, Verdict
 
@@ -50,19 +54,24 @@ class _PendingDelivery:
     """The delivery of one outcome to one branch.
 
     The request is in flight while ``session`` is set. If only ``timer`` is set, the delivery is in backoff. If neither
-    is set, it is ready to be sent.
+    is set, it is ready to be sent, or waits for the search for its voter. ``is_searched`` is true once ``voter`` has
+    the result for the next attempt. ``is_voter_lost`` is true once the voter has left the request unanswered.
     """
 
     __slots__ = (
+        "asked_at",
         "attempt",
         "failures",
         "is_damaged",
         "is_recorded",
+        "is_searched",
+        "is_voter_lost",
         "on_acknowledged",
         "session",
         "timer",
         "txid",
         "verdict",
+        "voter",
     )
 
     def __init__(self, txid: TxId, verdict: Verdict) -> None:
@@ -75,6 +84,10 @@ class _PendingDelivery:
         self.failures = 0
         self.is_damaged = False
         self.is_recorded = False
+        self.voter: ParticipantSession | None = None
+        self.is_searched = False
+        self.is_voter_lost = False
+        self.asked_at = 0.0
 
 
 class Delivery:
@@ -97,6 +110,7 @@ class Delivery:
         self.env = env
         self.bounds: Final = bounds
         self.log = RateLimitedLogger(log, timers.time)
+        self.voters = Voters(sessions, timers, bounds.delivery_answer_ms)
         self._routes: dict[str, _DeliveryQueue] = {}
         sessions.on_connected.append(self._on_connected)
 
@@ -109,6 +123,25 @@ class Delivery:
         if route is None:
             route = self._routes[branch] = _DeliveryQueue(self, branch)
         route.add(txid, verdict, on_acknowledged)
+
+    def defer_to_voter(
+        self, txid: TxId, verdict: Verdict, asker: ParticipantSession, on_result: Callable[[bool], None]
+    ) -> None:
+        """Deliver the outcome that ``asker`` has queried, if another instance is the voter.
+
+        ``on_result`` receives whether that is the case. Otherwise ``asker`` may apply the outcome itself.
+        """
+
+        def on_voter(voter: ParticipantSession | None) -> None:
+            is_deferred = voter is not None and voter.instance != asker.instance
+            if is_deferred:  # the delivery moves to another instance if the voter does not finish
+                self.deliver(txid, verdict, asker.name)
+            on_result(is_deferred)
+
+        if self.voters.needs_search(asker.name):
+            self.voters.search(asker.name, txid, on_voter)
+        else:
+            on_result(False)
 
     def count_pending(self, branch: str) -> int:
         """Return the number of outcomes that ``branch`` has not acknowledged to this node."""
@@ -198,8 +231,29 @@ class _DeliveryQueue:
                 continue
             if outcome.failures and self._is_acknowledged(outcome):
                 self._complete_delivery(outcome)
+            elif self._route(outcome):
+                self._send(outcome, outcome.voter or session)
             else:
-                self._send(outcome, session)
+                self._delivery.voters.search(self._name, outcome.txid, partial(self._on_voter, outcome))
+
+    def _route(self, outcome: _PendingDelivery) -> bool:
+        """Set the next attempt's voter, or None if any instance may get it. Return False if that needs a search."""
+        was_searched = outcome.is_searched
+        outcome.is_searched = False
+        if outcome.is_voter_lost:
+            outcome.voter = None
+            return True
+        if was_searched and (outcome.voter is None or outcome.voter.keeps_branches):
+            return True
+        voters = self._delivery.voters
+        outcome.voter = voters.take_recorded(self._name, outcome.txid)
+        return outcome.voter is not None or not voters.needs_search(self._name)
+
+    def _on_voter(self, outcome: _PendingDelivery, voter: ParticipantSession | None) -> None:
+        outcome.voter = voter
+        outcome.is_searched = True
+        (self._retries if outcome.failures else self._ready).append(outcome)
+        self._send_ready()
 
     def _select_queue(self) -> deque[_PendingDelivery]:
         """Return the retries if one is due and they are below their share, and otherwise the new outcomes."""
@@ -212,8 +266,12 @@ class _DeliveryQueue:
         if outcome.failures:
             self._retries_in_flight.add(outcome)
         outcome.session = session
+        outcome.asked_at = self._timers.time()
+        if session is outcome.voter:  # the time for which it has left the prepare unanswered counts too
+            outcome.asked_at = session.open_prepares.get(outcome.txid, outcome.asked_at)
         outcome.attempt += 1
-        outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
+        timeout_at = outcome.asked_at + self._bounds.delivery_answer_ms / 1000
+        outcome.timer = self._timers.call_at(timeout_at, partial(self._on_timeout, outcome))
         events = self._delivery.events
         if events.transactions_wanted:
             events.emit(Delivering(outcome.txid, self._name, outcome.verdict))
@@ -222,13 +280,25 @@ class _DeliveryQueue:
         )
 
     def _on_timeout(self, outcome: _PendingDelivery) -> None:
-        """Handle a response timeout by sending the outcome to another instance, if there is one."""
+        """Handle a response timeout by sending the outcome to another instance, if there is one.
+
+        A voter that answers other requests only has a backlog, so it gets more time.
+        """
+        if (voter := outcome.voter) is not None:
+            silent_at = voter.responsive_at + self._bounds.delivery_answer_ms / 1000
+            lost_at = min(silent_at, outcome.asked_at + limits.VOTER_WAIT_MS / 1000)
+            if self._timers.time() < lost_at:
+                outcome.timer = self._timers.call_at(lost_at, partial(self._on_timeout, outcome))
+                return
+            voter.is_silent = self._timers.time() >= silent_at
         other = self._delivery.sessions.pick(self._name, but=outcome.session, for_outcome=True)
         if other is None or (other.has_outage and outcome.session is not None and not outcome.session.has_outage):
             outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
             return
         self._end_attempt(outcome)
         outcome.failures += 1
+        outcome.is_voter_lost |= outcome.voter is not None
+        outcome.voter = None
         self._send(outcome, other)
 
     def _make_ready(self, outcome: _PendingDelivery) -> None:
@@ -245,6 +315,7 @@ class _DeliveryQueue:
         self, session: ParticipantSession, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None
     ) -> None:
         session.responsive_at = self._timers.time()
+        session.is_silent = False
         if failure is None:
             session.failed_outcomes.end()
         elif outcome.failures:

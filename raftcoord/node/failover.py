@@ -55,14 +55,19 @@ class PrepareRequest:
         """Send the request to ``session``. Raises LocalProtocolError if it cannot be sent."""
         self._until = self._time() + timeout_ms / 1000
         session.endpoint.prepare(self._txid, self._payload, timeout_ms, partial(self._on_vote, session), self._is_call)
+        session.record_vote(self._txid)  # before the vote, because an abort can come first
+        session.open_prepares[self._txid] = self._time()
 
     def _on_vote(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
         self._record_answer(session, vote)
+        session.open_prepares.pop(self._txid, None)
         if isinstance(vote, VoteUnknown):
             self._unknown += (vote,)
         elif vote.kind is VoteKind.YES:
             self._voted(vote)
             return
+        else:
+            session.forget_vote(self._txid)
         is_unavailable = isinstance(vote, VoteUnknown) or vote.cause is AbortCause.UNAVAILABLE
         if is_unavailable and self._try_other_instance(session):
             return
@@ -73,6 +78,7 @@ class PrepareRequest:
     def _record_answer(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
         """Update the facts by which instances are chosen. The participant's own refusal counts as a success."""
         session.responsive_at = self._time()
+        session.is_silent = False
         if isinstance(vote, Vote) and (vote.kind is not VoteKind.NO or vote.cause is AbortCause.VOTED_NO):
             session.failed_prepares.end()
         elif vote.cause is AbortCause.PARTICIPANT_FAILED and not session.has_outage:  # it reports an outage's end

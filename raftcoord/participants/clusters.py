@@ -196,6 +196,12 @@ class ClusterPart(Participant):
         self._on_reply = on_reply
         return self._whole._has_threads
 
+    def _return_queued_prepares(self) -> Sequence[tuple[Request, Reply]]:
+        if self._part is None:
+            return ()
+        with self._whole.using(self._part) as whole:
+            return whole._return_queued_prepares()
+
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
         if self._part is None:
             return ()

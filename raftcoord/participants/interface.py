@@ -98,6 +98,12 @@ class WrongCluster(ConfigError):
     """
 
 
+class RepeatedVote(Vote):
+    """A yes vote for a branch that was already prepared, perhaps by another instance, which then finishes it."""
+
+    __slots__ = ()
+
+
 class Prepare(NamedTuple):
     """A request to vote on a branch.
 
@@ -234,6 +240,10 @@ class Participant(abc.ABC):
         thread, when ``run([])`` has replies to return.
         """
         return False
+
+    def _return_queued_prepares(self) -> Sequence[tuple[Request, Reply]]:
+        """Drop the prepares that have not started, and return NotStarted for each. Other requests continue."""
+        return ()
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
         """Undo ``_start_threads``. Return the replies to the running requests, and NotStarted for the queued ones."""

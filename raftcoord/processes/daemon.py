@@ -48,8 +48,11 @@ class StopEvent(threading.Event):
     """
 
     signal_number = 0
+    is_repeated = False
+    """Whether a second signal has arrived, which ends the waits that are optional."""
 
     def record_signal(self, number: int) -> None:
+        self.is_repeated = bool(self.signal_number)
         self.signal_number = number
 
     def is_set(self) -> bool:

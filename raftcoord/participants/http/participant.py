@@ -164,6 +164,10 @@ class HttpParticipant(Participant):
         self._source.on_reply = on_reply
         return True
 
+    def _return_queued_prepares(self) -> Sequence[tuple[Request, Reply]]:
+        dropped = self._dispatcher.drop_waiting_prepares(self._source)
+        return [(request, NotStarted("not started")) for request in dropped]
+
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
         """Stop without waiting for running calls. The service completes them anyway, and the nodes retry."""
         returned = [(request, NotStarted("not started")) for request in self._dispatcher.drop_waiting(self._source)]

@@ -1,0 +1,124 @@
+"""Finds the instance that voted for a branch, so that the same version of the participant's code finishes it.
+
+The node that requested a vote has a record of it in the instance's session. Any other node, or the same one after a
+restart, asks the connected instances (api/voters.py). Nothing is stored: a voter that has crashed cannot finish its
+branches anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftcoord.api.voters import TXIDS_MAX
+from raftcoord.node.sessions import RECONNECT_WAIT_S, ParticipantSession, Sessions
+from raftcoord.node.timers import TimerQueue
+from raftcoord.types import TxId
+
+OnVoter = Callable[[ParticipantSession | None], None]
+"""Called once with the voter, or with None if no instance that can finish the branch has voted for it."""
+
+_REPEAT_MS: Final = 100
+"""The delay before a search is repeated, while an instance may be reconnecting (ms)."""
+
+
+class _Search(NamedTuple):
+    txid: TxId
+    on_voter: OnVoter
+    repeat_until: float
+
+
+class Voters:
+    """Finds voters among the connected instances. An instance has ``answer_ms`` to respond."""
+
+    def __init__(self, sessions: Sessions, timers: TimerQueue, answer_ms: int) -> None:
+        self._sessions = sessions
+        self._timers = timers
+        self._answer_ms = answer_ms
+        self._queued: dict[str, list[_Search]] = {}
+
+    def take_recorded(self, name: str, txid: TxId) -> ParticipantSession | None:
+        """Return the voter if exactly one instance has a record of the vote, and delete the records."""
+        recorded = [session for session in self._sessions.all_sessions(name) if session.forget_vote(txid)]
+        return recorded[0] if len(recorded) == 1 and recorded[0].keeps_branches else None
+
+    def needs_search(self, name: str) -> bool:
+        """Return whether the voter can be another instance than the one that would get the outcome anyway."""
+        sessions = self._sessions.all_sessions(name)
+        if self._timers.time() < self._sessions.expected_until(name):
+            return True
+        return len(sessions) > 1 and any(session.keeps_branches for session in sessions)
+
+    def search(self, name: str, txid: TxId, on_voter: OnVoter) -> None:
+        """Ask the instances of ``name`` which has voted for ``txid``. ``on_voter`` is called after this returns."""
+        self._enqueue(name, [_Search(txid, on_voter, self._timers.time() + RECONNECT_WAIT_S)])
+
+    def _enqueue(self, name: str, searches: Sequence[_Search]) -> None:
+        if name not in self._queued:
+            self._timers.call_after(0, partial(self._ask_instances, name))
+        self._queued.setdefault(name, []).extend(searches)
+
+    def _ask_instances(self, name: str) -> None:
+        searches = self._queued.pop(name)
+        asked = [session for session in self._sessions.all_sessions(name) if session.keeps_branches]
+        for start in range(0, len(searches), TXIDS_MAX):
+            batch = searches[start : start + TXIDS_MAX]
+            on_end = partial(self._end_searches, name, batch, self._timers.time())
+            _Poll([search.txid for search in batch], asked, self._timers, on_end).start(self._answer_ms)
+
+    def _end_searches(
+        self, name: str, searches: Sequence[_Search], asked_at: float, voters: dict[TxId, ParticipantSession]
+    ) -> None:
+        expected_until = self._sessions.expected_until(name)
+        repeats = []
+        for search in searches:
+            voter = voters.get(search.txid)
+            if voter is None and asked_at < min(expected_until, search.repeat_until):
+                repeats.append(search)
+            else:
+                search.on_voter(voter)
+        if repeats:
+            self._timers.call_after(_REPEAT_MS, partial(self._enqueue, name, repeats))
+
+
+class _Poll:
+    """One request to each instance for the ages of its votes. ``on_end`` receives the instances with the oldest."""
+
+    def __init__(
+        self,
+        txids: Sequence[TxId],
+        sessions: Sequence[ParticipantSession],
+        timers: TimerQueue,
+        on_end: Callable[[dict[TxId, ParticipantSession]], None],
+    ) -> None:
+        self._txids = txids
+        self._awaited = list(sessions)
+        self._timers = timers
+        self._on_end = on_end
+        self._voters: dict[TxId, ParticipantSession] = {}
+        self._ages: dict[TxId, int] = {}
+
+    def start(self, answer_ms: int) -> None:
+        self._timer = self._timers.call_after(answer_ms if self._awaited else 0, self._end)
+        for session in self._awaited:
+            session.endpoint.request_vote_ages(self._txids, partial(self._on_ages, session))
+
+    def _on_ages(self, session: ParticipantSession, ages: dict[TxId, int]) -> None:
+        if session not in self._awaited:  # the poll has timed out
+            session.is_silent = False
+            return
+        self._awaited.remove(session)
+        for txid, age in ages.items():
+            if txid not in self._ages or age > self._ages[txid]:
+                self._ages[txid] = age
+                self._voters[txid] = session
+        if not self._awaited:
+            self._end()
+
+    def _end(self) -> None:
+        self._timers.cancel(self._timer)
+        for session in self._awaited:
+            session.is_silent = True
+        self._awaited.clear()
+        self._on_end(self._voters)
