@@ -280,13 +280,13 @@ def failure_of(participant: Participant, request: Request, error: Exception) -> 
         return error
     if isinstance(request, Prepare):
         _log.error("Prepare of transaction %s failed", request.txid, exc_info=error)
+        why = describe_error(error)  # the ledger stores it as the abort's reason
     else:
+        why = f"{type(error).__name__}: {error}"
         # Each format string has its own limit, so a frequent exception does not hide one of another type.
         line = f"{type(request).__name__} of transaction %s failed with {type(error).__name__}. %s"
         participant._failed_outcome_log.error(line, str(request.txid), FAILING_OUTCOME_ADVICE, exc_info=error)
-    return ParticipantFailed(
-        f"{type(participant).__name__} failed with {describe_error(error)}; see the participant's log"
-    )
+    return ParticipantFailed(f"{type(participant).__name__} failed with {why}; see the participant's log")
 
 
 _PARAMETERS: Final = {
