@@ -110,6 +110,20 @@ def test_other_drivers_lock_before_their_snapshot(url: str, orm: str, driver: st
     assert race(url, lambda: stack.adapt(Hotel)("hotel", stack.make_adapter())) == EXACT
 
 
+@pytest.mark.parametrize("server", ["postgresql"], indirect=True)
+def test_level_that_function_sets_for_later_calls_gets_no_old_snapshot(url: str) -> None:
+    class Strict(Hotel):
+        def reserve(self, db: Any, room: int) -> None:
+            run(db, "SET default_transaction_isolation = 'repeatable read'")
+            super().reserve(db, room)
+
+    with closing(Strict("hotel", url)) as first, closing(Strict("hotel", url)) as second, ThreadPoolExecutor(1) as own:
+        for room in 1, 2, 3:
+            assert not overlap(url, first, room, lambda room=room: own.submit(book(second, room)).result())
+            assert own.submit(book(second, -room)).result()
+    assert second.calls == 6
+
+
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
 @pytest.mark.parametrize("event", ["begin", "engine_connect"])
 def test_snapshot_of_listener_is_not_used(url: str, event: str, level: str) -> None:
