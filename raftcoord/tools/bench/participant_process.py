@@ -56,9 +56,12 @@ def _execute(connection: Any, sql: str, *values: int) -> Any:
     return cursor
 
 
-def serve_bank(name: str, url: str, config: str, concurrency: int, share_transactions: bool | None) -> None:
+def serve_bank(
+    name: str, url: str, config: str, concurrency: int, share_transactions: bool | None, locks_rows: bool
+) -> None:
     Bank.concurrency = concurrency
     Bank.share_transactions = share_transactions
+    Bank.locks_rows = locks_rows
     serve(Bank(name, url), name, Config.load(config))
 
 
