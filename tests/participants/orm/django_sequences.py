@@ -20,8 +20,9 @@ from urllib.parse import urlsplit
 
 import django
 import pymysql
+from asgiref.sync import async_to_sync
 from django.conf import settings
-from django.db import close_old_connections, connection, connections, models, transaction
+from django.db import IntegrityError, close_old_connections, connection, connections, models, transaction
 from django.db.backends.signals import connection_created
 
 from raftcoord.databases import drivers
@@ -32,7 +33,10 @@ from raftcoord.participants.django import DjangoDatabase
 from raftcoord.types import TxId, Vote
 from tests.participants.seat_participant import rows
 
-ACTIONS = ("read", "save", "update", "insert", "nested", "nested rollback", "hook", "writing hook")
+ACTIONS = (
+    *("read", "save", "update", "insert", "nested", "nested rollback", "hook", "writing hook"),
+    *("caught error", "async update", "read elsewhere", "hook that writes elsewhere"),
+)
 ORDERS = 4
 
 
@@ -151,6 +155,23 @@ class Shop:
                 transaction.on_commit(lambda: self.events.append(("hook", self._read(), connection.in_atomic_block)))
             case "writing hook":
                 transaction.on_commit(lambda: self._act("update"))
+            case "caught error":
+                with suppress(IntegrityError), transaction.atomic():
+                    self._act("update")
+                    self._items.create(id=1, amount=0)
+            case "async update":
+                async_to_sync(self._items.aupdate)(amount=models.F("amount") + 100)
+            case "read elsewhere":
+                self.events.append(("read elsewhere", run_elsewhere("SELECT amount FROM items ORDER BY id")))
+            case "hook that writes elsewhere":
+                transaction.on_commit(lambda: run_elsewhere("UPDATE items SET amount = amount + 1000"))
+
+
+def run_elsewhere(sql: str) -> list[Any]:
+    """Run a statement on a second connection of the alias."""
+    with closing(connection.copy()) as other, other.cursor() as cursor:
+        cursor.execute(sql)
+        return list(cursor.fetchall()) if cursor.description else []
 
 
 def end_connections(url: str) -> None:

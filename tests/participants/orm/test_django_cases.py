@@ -23,7 +23,7 @@ NIGHTLY = pytest.mark.nightly
     [
         *((kind, "") for kind in ("sqlite", "postgresql", "mariadb")),
         *(pytest.param("postgresql", each, marks=NIGHTLY) for each in ("psycopg2", "pool")),
-        *(pytest.param("mysql", each, marks=NIGHTLY) for each in ("", "mysql-connector")),
+        *(pytest.param("mysql", each, marks=NIGHTLY) for each in ("", "mysql-connector-pure")),
     ],
 )
 def test_writes_commit_with_the_branch_or_not_at_all(
