@@ -54,7 +54,7 @@ def test_later_branches_compile_no_statement(shop: Shop) -> None:
     assert compiled
     compiled.clear()
     run_branches(shop)
-    assert len(compiled) == 0
+    assert {action[:2] for action in compiled} == {(sqlite3.SQLITE_TRANSACTION, "COMMIT")}  # it must not be cached
 
 
 @pytest.mark.parametrize("setting", ["adapters", "converters", "row_factory", "text_factory"])

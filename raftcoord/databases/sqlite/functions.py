@@ -47,6 +47,8 @@ def install_guard(connection: sqlite3.Connection) -> TransactionGuard:
 class Connection(sqlite3.Connection):
     """A connection that raftcoord has opened. In a participant's function, ``with connection:`` is a savepoint."""
 
+    __module__ = "sqlite3"  # programs find a connection's driver, and so its placeholders, by this name
+
     raftcoord_guard: TransactionGuard | None = None
     raftcoord_authorizer: Authorizer | None = None
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import pkgutil
-import sqlite3
 import sys
 import warnings
 from collections import Counter
@@ -86,8 +85,7 @@ def check_driver(row: Row, database: Database) -> None:
 
     class Probe(DatabaseParticipant):
         def reserve(self, connection: Any, payload: Any) -> None:
-            driver = database.get_driver(connection)
-            modules.append("sqlite3" if isinstance(driver, sqlite3.Connection) else driver.__class__.__module__)
+            modules.append(database.get_driver(connection).__class__.__module__)
             loops.append(asyncio._get_running_loop())
 
         def confirm(self, connection: Any, payload: Any) -> None: ...
