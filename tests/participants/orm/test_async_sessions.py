@@ -233,7 +233,7 @@ def test_task_with_the_drivers_connection_stores_nothing_after_a_refusal(start: 
 
 
 @on_sqlite
-def test_confirm_with_the_drivers_connection_reports_its_own_error(start: Any) -> None:
+def test_confirm_with_the_drivers_connection_reports_its_own_error(start: Any, caplog: Any) -> None:
     async def fail(session: AsyncSession) -> None:
         await (await session.connection()).get_raw_connection()
         raise ValueError("bad price")
@@ -242,7 +242,8 @@ def test_confirm_with_the_drivers_connection_reports_its_own_error(start: Any) -
     shop.function = fail
     txid = TxId.new()
     assert shop.send(Prepare(txid, "confirm", wall_ms() + 30_000)) == Vote.yes()
-    assert "bad price" in str(shop.send(Commit(txid)))
+    assert "raised ValueError" in str(shop.send(Commit(txid)))
+    assert "bad price" in caplog.text
 
 
 @on_sqlite
