@@ -17,6 +17,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final, TypeVar, cast
 
+from raftcoord.client.admin import Admin
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.cluster_requests import Request
@@ -136,6 +137,18 @@ class BlockingRunner:
         self._error, self._pending, self._has_ended = error, None, True
 
 
+class _BlockingAdmin(Admin):
+    """The ``admin`` attribute of a BlockingClient."""
+
+    def __init__(self, client: BlockingClient) -> None:
+        self._client = client._client.admin
+        self._requests = client._requests
+        self._owner = client
+
+    def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        return self._owner._run(call)
+
+
 class BlockingClient(Client):
     """A synchronous ``Client`` that runs each request on an ``AsyncClient`` in the virtual event loop."""
 
@@ -143,6 +156,7 @@ class BlockingClient(Client):
         self._client = asynchronous
         self._blocking = blocking
         self._requests = cast("Any", self)  # the resolver's requests need only ``send``
+        self.admin = _BlockingAdmin(self)
 
     async def send(self, request: Request[_T]) -> _T:
         return self._run(lambda: self._client._requests.send(request))
