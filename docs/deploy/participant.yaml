@@ -16,7 +16,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 70 # longer than outcome_timeout
+      terminationGracePeriodSeconds: 90 # 20 s for the outcomes, and then outcome_timeout
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
