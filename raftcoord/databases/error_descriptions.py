@@ -6,7 +6,6 @@ has nothing but names. Otherwise the description has the code, and the names tha
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 from typing import Final, NamedTuple, TypeVar
@@ -45,7 +44,7 @@ _SQLITE_WITHOUT_VALUES: Final = ("SQLITE_BUSY", "SQLITE_CONSTRAINT", "SQLITE_FUL
 
 
 class ServerError(NamedTuple):
-    """What a driver reports about a rejected statement. ``message`` is its first line, and can quote values."""
+    """A driver's report of a rejected statement. ``message`` is its first line, and can quote values."""
 
     code: str
     message: str
@@ -96,7 +95,7 @@ def describe_error(error: BaseException) -> str:
         return f"{name}: {_first_line(remove_quoted(error))}"
     if found := find_server_error(error):
         return f"{name}: {found.description}"
-    if isinstance(error, OSError) and error.errno in errno.errorcode and type(error).__module__ == "builtins":
+    if isinstance(error, OSError) and type(error).__module__ == "builtins" and isinstance(error.errno, int):
         return f"{name}: {os.strerror(error.errno)}"
     return name
 
@@ -128,8 +127,8 @@ def _read_error(error: BaseException) -> ServerError | None:
         match error.args:
             case [int(number), str(message), *_]:
                 return ServerError(str(number), _first_line(message))
-        if isinstance(number := getattr(error, "errno", None), int):  # MariaDB's own connector
-            return ServerError(str(number), _first_line(error))
+        if isinstance(errno := getattr(error, "errno", None), int):  # MariaDB's own connector
+            return ServerError(str(errno), _first_line(error))
     if isinstance(code := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None), str):
         fields = getattr(error, "diag", error)  # asyncpg has them on the error itself
         names = (getattr(fields, f"{each}_name", None) for each in ("constraint", "column", "table"))

@@ -52,7 +52,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE, ParticipantFailed
-from raftcoord.databases.error_descriptions import describe_error
+from raftcoord.databases.error_descriptions import describe_error, mark_quoted
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.outages import StoreUnavailable, describe, is_outage
@@ -269,8 +269,7 @@ class Participant(abc.ABC):
 
     def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
         if not isinstance(error, RaftcoordError) and is_outage(error):
-            why = describe_error(error) if isinstance(request, Prepare) else describe(error)  # a reason is stored
-            return StoreUnavailable(f"{type(self).__name__} failed with {why}")
+            return mark_quoted(StoreUnavailable(f"{type(self).__name__} failed with {describe(error)}"), str(error))
         return failure_of(self, request, error)
 
 

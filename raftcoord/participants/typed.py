@@ -63,7 +63,7 @@ class UndefinedType(LocalProtocolError):
 
 @dataclasses.dataclass
 class _Build:
-    """What the readers of one payload class share. ``known`` has the dataclass readers, for recursive types."""
+    """The shared state of one payload class's readers. ``known`` has the dataclass readers, for recursive types."""
 
     is_lenient: bool
     known: dict[type, Reader] = dataclasses.field(default_factory=dict)

@@ -2,7 +2,7 @@
 
 The branch or job waits, because the code that stored the value may have used it. There are two exceptions:
 
-    a default                Nobody has given the field, and it had its declared default.
+    a default                The field was not given, and had its declared default.
     a computed attribute     It never was a field, and is restored with the instance.
 
 A field counts as given if the caller of a participant has sent it, or if a pydantic model lists it as set. Other

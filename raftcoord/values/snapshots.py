@@ -92,7 +92,7 @@ class TooLarge(LocalProtocolError):
 
 
 class InstanceState(NamedTuple):
-    """What follows the tag and the class name in an instance's snapshot. A snapshot can end after any part."""
+    """The parts of an instance's snapshot after its tag and class name. A snapshot can end after any part."""
 
     attributes: dict[str, Payload]
     private: dict[str, Payload] | None = None

@@ -142,6 +142,19 @@ def test_invalid_response_is_not_vote_or_ack(kind: str, monkeypatch: pytest.Monk
         participant.close()
 
 
+@pytest.mark.parametrize("status", ["200 OK", "422 Unprocessable Content"])
+@pytest.mark.parametrize("body", ['{"input": "x4242"}', "invalid card x4242"])
+def test_response_is_logged_but_is_not_in_the_reason(status: str, body: str, caplog: pytest.LogCaptureFixture) -> None:
+    with liar(says(status, body)) as url:
+        participant = HttpParticipant(Service(url, b""))
+        request = Prepare(TxId.new(), {"card": "x4242"}, int(time.time() * 1000) + 30_000)
+        reply = run_until_answered(participant, [request])[id(request)]
+        participant.close()
+    assert isinstance(reply, ServiceFailed)
+    assert "x4242" not in str(reply)
+    assert "x4242" in caplog.text
+
+
 def test_idempotency_keys_differ_between_phases() -> None:
     """Gateways and frameworks repeat the first answer for every later request with the same key."""
     kept: dict[bytes, bytes] = {}

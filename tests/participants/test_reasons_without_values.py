@@ -1,5 +1,6 @@
 """The reasons that raftcoord writes into the ledger name fields, types and constraints, but no value of the payload."""
 
+import asyncio
 import dataclasses
 import enum
 from contextlib import closing
@@ -9,13 +10,18 @@ from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import msgspec
+import psycopg
 import pydantic
 import pytest
+import sqlalchemy
+from sqlalchemy.ext.asyncio import create_async_engine
 
+import raftcoord.testing
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Prepare
 from raftcoord.participants.steps import RemoteStep
 from raftcoord.participants.typed import VoteNo, make_payload_reader
+from raftcoord.participants.votes import failure_vote
 from raftcoord.types import TxId
 from tests.databases.banks import new_database
 
@@ -129,6 +135,38 @@ def test_database_error_is_named_without_values(
     assert SECRET in caplog.text
 
 
+@pytest.mark.parametrize(
+    "driver",
+    [
+        "postgresql+psycopg",
+        "postgresql+asyncpg",
+        "mysql+pymysql",
+        *(pytest.param(each, marks=pytest.mark.nightly) for each in ("mysql+mysqlconnector", "mysql+asyncmy")),
+    ],
+)
+def test_violation_is_found_inside_an_orms_error(driver: str, request: pytest.FixtureRequest) -> None:
+    server = request.getfixturevalue("postgresql" if driver.startswith("postgresql") else "mariadb")
+    url = sqlalchemy.make_url(server.create_database(new_database())).set(drivername=driver)
+
+    def insert_twice(connection: sqlalchemy.Connection) -> None:
+        for statement in (*Cards.schema, Cards.schema[-1]):
+            connection.exec_driver_sql(statement)
+
+    async def run() -> None:
+        if "async" in driver:
+            async with create_async_engine(url, poolclass=sqlalchemy.NullPool).connect() as asynchronous:
+                await asynchronous.run_sync(insert_twice)
+        else:
+            with sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool).connect() as connection:
+                insert_twice(connection)
+
+    with pytest.raises(sqlalchemy.exc.IntegrityError) as violated:
+        asyncio.run(run())
+    reason = failure_vote("reserve", "cards", violated.value).reason
+    assert "one_number" in reason
+    assert SECRET not in reason
+
+
 class DeferredCards(Cards):
     schema = (
         "CREATE TABLE cards (number TEXT, CONSTRAINT one_number UNIQUE (number) DEFERRABLE INITIALLY DEFERRED)",
@@ -142,6 +180,21 @@ def test_deferred_violation_is_named_without_values(postgresql: Any) -> None:
     with closing(DeferredCards("cards", postgresql.create_database(new_database()))) as cards:
         assert 'unique constraint "one_number"' in vote(cards, f"INSERT INTO cards VALUES ('{SECRET}')")
         assert "P0001" in vote(cards, "UPDATE cards SET number = 'y4242'")
+
+
+@pytest.mark.cluster
+def test_deferred_triggers_message_reaches_the_program_but_not_the_ledger(postgresql: Any) -> None:
+    url = postgresql.create_database(new_database())
+    with psycopg.connect(url, autocommit=True) as connection:
+        for statement in DeferredCards.schema:
+            connection.execute(statement)
+    with raftcoord.testing.cluster({"cards": url}) as cluster, cluster.client() as client, psycopg.connect(url) as db:
+        with pytest.raises(raftcoord.Aborted, match="no y4242"), client.transaction() as tx:
+            txid = tx.txid
+            tx.enlist(db, "cards").execute("UPDATE cards SET number = 'y4242'")
+        reason = str(client.status(txid).reason)
+    assert "P0001" in reason
+    assert "y4242" not in reason
 
 
 @pytest.mark.parametrize(

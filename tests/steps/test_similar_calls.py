@@ -187,6 +187,28 @@ def test_renamed_field_is_reported_and_added_field_is_not(define: Factory, names
     assert payout("amount", "cents")(0, 950) == values.load(stored)
 
 
+@pytest.mark.parametrize(("default", "given"), [("EUR", "JPY"), (30, 0), (True, False), (None, 0)])
+def test_job_waits_for_a_removed_field_unless_it_had_its_default(define: Factory, default: Any, given: Any) -> None:
+    payout = define(make_dataclass, "Payout", [("cents", int), ("option", Any, default)])
+    with_default, with_value = dump(payout(950)), dump(payout(950, given))
+    define(make_dataclass, "Payout", [("cents", int)])
+    assert values.load(with_default, is_for_job=True).cents == 950
+    with pytest.raises(DoesNotFit, match="Payout has no field 'option'"):
+        values.load(with_value, is_for_job=True)
+
+
+def test_job_without_its_defaults_waits_for_any_removed_field(define: Factory) -> None:
+    payout = define(make_dataclass, "Payout", [("cents", int)])
+
+    def load(**attributes: int) -> Any:
+        snapshot = ["instance", f"{payout.__module__}:Payout", attributes]
+        return values.load(msgpack.packb(snapshot).hex(), is_for_job=True)
+
+    assert load(cents=950) == payout(950)
+    with pytest.raises(DoesNotFit, match="Payout has no field 'tip'"):
+        load(cents=950, tip=0)
+
+
 @pytest.mark.parametrize(("base", "number"), [(IntEnum, 20), (Enum, 20), (Enum, "c")])
 def test_renamed_enum_member_is_restored_by_value(define: Factory, base: type, number: object) -> None:
     stored = dump(define(base, "State", {"PAID": 1, "CANCELED": number}).CANCELED)

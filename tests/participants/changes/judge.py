@@ -1,7 +1,7 @@
 """Stores a value with one version of a class, restores it with the other, and judges what the function has received.
 
 A value that the second class has no field for must keep the branch or job waiting. The only exception is a default that
-nobody has given. In a result or job, only a pydantic model records what was given.
+was not given. In a result or job, only a pydantic model records its given fields.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.participants.changes.classes import Version, generate
 MODULE: Final = "generated_classes"
 RIGHT: Final = (
     "right values",
-    "right values, without a default that nobody gave",
+    "right values, without an unsent default",
     "waits",
     "waits, because a job or result has a renamed field",
 )
@@ -95,7 +95,7 @@ def _judge(subject: str, first: Version, second: Version, sent: dict[str, Any], 
             return "a default that is not empty was left out without a warning"
     if lines and not removed:
         return "a false alarm"
-    return "right values, without a default that nobody gave" if removed else "right values"
+    return "right values, without an unsent default" if removed else "right values"
 
 
 def _judge_wait(reason: str, subject: str, first: Version, second: Version, *, is_lost: bool) -> str:

@@ -148,9 +148,10 @@ def test_conflict_in_bulk_write_of_client_is_retried(server: Server) -> None:
     assert server.db.audit.count_documents({}) == 1
 
 
-def test_cancelled_task_is_a_failure_of_the_function(server: Server) -> None:
+def test_cancelled_task_is_a_failure_of_the_function(server: Server, caplog: pytest.LogCaptureFixture) -> None:
     async def reserve(db: Any) -> None:
         (task := asyncio.create_task(asyncio.sleep(60))).cancel()
         await task
 
-    assert "own tasks was cancelled" in vote_on(server, reserve)[0].reason
+    assert "reserve failed with RuntimeError" in vote_on(server, reserve)[0].reason
+    assert "own tasks was cancelled" in caplog.text
