@@ -113,6 +113,8 @@ class WatchedParticipant(Participant):
         self.real = real
         self.is_failing: Callable[[], bool] = lambda: False
         """Returns whether new requests fail before they reach ``real``."""
+        self.on_replies: Callable[[Sequence[tuple[Request, Reply]]], None] = lambda replies: None
+        """Receives the replies of this instance."""
         self._state = real.state if isinstance(real, SimHttpParticipant) else real  # the state that the checks inspect
         self._name = name
         self._point = point
@@ -159,6 +161,7 @@ class WatchedParticipant(Participant):
             self._watcher.on_failed_batch(self._name, batch)
             raise
         if replies:
+            self.on_replies(replies)
             self._watcher.on_replies(self._name, replies, self._state.prepared())
         for kind in kinds:
             self._point(f"after-{kind}")
