@@ -17,6 +17,7 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import raftcoord.testing
+from raftcoord.participants.connections import DatabaseBusy
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Prepare
 from raftcoord.participants.steps import RemoteStep
@@ -189,10 +190,14 @@ def test_deferred_triggers_message_reaches_the_program_but_not_the_ledger(postgr
         for statement in DeferredCards.schema:
             connection.execute(statement)
     with raftcoord.testing.cluster({"cards": url}) as cluster, cluster.client() as client, psycopg.connect(url) as db:
-        with pytest.raises(raftcoord.Aborted, match="no y4242"), client.transaction() as tx:
-            txid = tx.txid
+
+        def update(tx: Any) -> Any:
             tx.enlist(db, "cards").execute("UPDATE cards SET number = 'y4242'")
-        reason = str(client.status(txid).reason)
+            return tx.txid  # the outcome is recorded only if the program has read the txid
+
+        with pytest.raises(raftcoord.Aborted, match="no y4242") as aborted:
+            client.run(update)
+        reason = str(client.status(aborted.value.txid).reason)
     assert "P0001" in reason
     assert "y4242" not in reason
 
@@ -207,6 +212,19 @@ def test_failure_is_named_without_values(tmp_path: Path, function: Any, words: s
     kind = type("Failing", (RemoteStep if is_step else Cards,), methods)
     with closing(kind("cards", f"sqlite:///{tmp_path}/cards.db")) as cards:
         assert words in vote(cards, SECRET)
+
+
+def test_parameters_of_a_blocked_statement_are_not_quoted(tmp_path: Path) -> None:
+    def reserve(self: Any, db: Any, card: str) -> None:
+        engine = sqlalchemy.create_engine(url, connect_args={"timeout": 0}, poolclass=sqlalchemy.NullPool)
+        with engine.begin() as second:  # it waits for the function's own transaction
+            second.exec_driver_sql("INSERT INTO cards VALUES (?, 1)", (card,))
+
+    url = f"sqlite:///{tmp_path}/cards.db"
+    with closing(type("Blocked", (Cards,), {"reserve": reserve})("cards", url)) as cards:
+        with pytest.raises(DatabaseBusy, match="database is locked") as busy:
+            cards.prepare(TxId.new(), "y4242")
+    assert "y4242" not in str(busy.value)
 
 
 def test_returned_text_is_not_quoted(tmp_path: Path) -> None:
