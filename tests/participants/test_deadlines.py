@@ -44,7 +44,7 @@ Function = Callable[[Write], Awaitable[object]]
 
 
 class Scripted:
-    """Calls ``function`` in the phase that the payload names. ``store`` is what that phase has received."""
+    """Calls ``function`` in the phase that the payload names. ``store`` is that phase's first argument."""
 
     schema = ("CREATE TABLE IF NOT EXISTS orders (id INT PRIMARY KEY)",)
     outcome_timeout = 30.0
@@ -323,6 +323,18 @@ def test_endless_sqlite_query_is_interrupted(shop: Any) -> None:
     async def query(write: Write) -> None:
         await write(2)
         await shop.store.execute(sa.text(ENDLESS_QUERY))
+
+    shop.prepared()
+    assert_late(shop.order(query, LIMIT_S))
+    assert_usable(shop)
+
+
+@on("postgresql/asyncpg", "postgresql/psycopg", "mariadb/aiomysql", "mariadb/asyncmy")
+def test_cancelled_query_releases_its_locks(shop: Any) -> None:
+    async def query(write: Write) -> None:
+        await write(1)
+        function = "pg_sleep" if shop.store.bind.dialect.name == "postgresql" else "sleep"
+        await shop.store.execute(sa.text(f"SELECT {function}(100)"))
 
     shop.prepared()
     assert_late(shop.order(query, LIMIT_S))
