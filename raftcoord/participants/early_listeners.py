@@ -81,7 +81,7 @@ def _describe(value: Any) -> object:
         return _describe(list(value.items()))
     if isinstance(value, list | tuple):
         return [_describe(each) for each in value]
-    has_address = callable(value) or type(value).__repr__ is object.__repr__
+    has_address = callable(value) or repr(value) == object.__repr__(value)
     return type(value).__name__ if has_address else repr(value)
 
 

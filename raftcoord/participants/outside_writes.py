@@ -6,12 +6,13 @@ connection out.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy import Connection, Dialect, Engine, RootTransaction, event
 from sqlalchemy.pool import PoolProxiedConnection
 from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepointClause, SavepointClause
 
@@ -60,7 +61,8 @@ def _check_out(dialect: Dialect, connect: Callable[[], PoolProxiedConnection]) -
     if (call := find_call(dialect)) is None:
         return pooled
     if dialect.name == "postgresql":
-        pooled.commit = partial(_commit_unless_written, call, pooled.dbapi_connection)  # type: ignore[method-assign]
+        # A reference cycle would keep a connection that the function has not closed out of its pool.
+        pooled.commit = partial(_commit_unless_written, call, weakref.proxy(pooled))  # type: ignore[method-assign]
     elif _INFO_KEY not in pooled.info:
         try:
             _ReadOnlySession(dialect, pooled)
@@ -107,7 +109,8 @@ def _restrict(call: Call, connection: Connection, context: Any) -> AbstractConte
         return nullcontext()  # releasing raftcoord's savepoint would release the application's too
     if connection.dialect.name == "postgresql":
         return _read_only_statement(connection.connection)
-    session = connection.info.get(_INFO_KEY) or _ReadOnlySession(connection.dialect, connection.connection, connection)
+    session = connection.info.get(_INFO_KEY) or _ReadOnlySession(connection.dialect, connection.connection)
+    session.identify_transaction(connection)
     if session.has_writable_transaction() and not context.execution_options.get("stream_results"):
         return _undo_writes(call, connection.connection)
     return nullcontext()
@@ -141,8 +144,9 @@ def _read_only_statement(pooled: PoolProxiedConnection) -> Iterator[None]:
         run_on_driver(driver, "COMMIT" if is_alone else f"RELEASE {_SAVEPOINT}")
 
 
-def _commit_unless_written(call: Call, driver: Any) -> None:
+def _commit_unless_written(call: Call, pooled: Any) -> None:
     """Commit, unless a statement that has bypassed SQLAlchemy has written."""
+    driver = pooled.dbapi_connection
     if call.is_running and _has_transaction_id(driver):
         driver.rollback()
         call.refuse()
@@ -164,23 +168,22 @@ class _ReadOnlySession:
     """Makes a connection read-only until it returns to its pool, or until the application uses it outside a function.
 
     MariaDB and MySQL cannot restrict one statement of a transaction, and a further statement would discard the rest of
-    a streamed result. ``connection`` is needed if a transaction may be open.
+    a streamed result.
     """
 
-    def __init__(self, dialect: Dialect, pooled: Any, connection: Connection | None = None) -> None:
+    def __init__(self, dialect: Dialect, pooled: Any) -> None:
         self._driver = pooled.dbapi_connection
         self._record = pooled._connection_record  # SQLAlchemy has only this private name
         self._info = pooled.info
         self._is_sqlite = dialect.name == "sqlite"
-        self._writable = None
+        self._was_in_transaction = not self._is_sqlite and self._is_in_transaction()
+        self._first_transaction: RootTransaction | None = None
         if self._is_sqlite:
             self._setting = query = "PRAGMA query_only"
         else:
             variable = "@@session.tx_read_only" if dialect.is_mariadb else "@@session.transaction_read_only"  # type: ignore[attr-defined]
             self._setting = f"SET {variable}"
             query = f"SELECT {variable}"
-            if connection is not None and self._is_in_transaction():
-                self._writable = connection.get_transaction()
         self._original = int(run_on_driver(self._driver, query)[0][0])
         self._info[_INFO_KEY] = self
         if self._record is not None:  # it is detached otherwise
@@ -196,9 +199,14 @@ class _ReadOnlySession:
             return True
         return False
 
+    def identify_transaction(self, connection: Connection) -> None:
+        """Record SQLAlchemy's object for the first transaction. At a checkout, it does not exist yet."""
+        if self._was_in_transaction and self._first_transaction is None:
+            self._first_transaction = connection.get_transaction()
+
     def has_writable_transaction(self) -> bool:
         """Return whether a transaction is still open that has begun before the setting, which it therefore ignores."""
-        return self._writable is not None and self._writable.is_active
+        return self._was_in_transaction and (self._first_transaction is None or self._first_transaction.is_active)
 
     def resume_writing(self) -> None:
         run_on_driver(self._driver, f"{self._setting} = {self._original}")

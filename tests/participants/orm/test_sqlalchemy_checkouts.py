@@ -198,7 +198,7 @@ def test_nothing_commits_after_a_second_session_has_rolled_the_request_back(url:
         assert connection.exec_driver_sql("SELECT * FROM orders").all() == []
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])  # SQLite refuses that commit
 def test_function_that_has_committed_the_connection_keeps_its_later_writes(url: str, start: Start) -> None:
     def reserve(session: Any) -> None:
         session.get_bind().commit()

@@ -209,6 +209,20 @@ def test_earlier_checkout_is_read_only_during_the_call(shop: Shop, is_in_transac
     assert shop.list_sales() == [*earlier, 8]
 
 
+@on(*QUICK)
+def test_transaction_that_a_checkout_listener_has_begun_cannot_write(shop: Shop) -> None:
+    def read_and_write(session: Any) -> None:
+        with shop.engine.begin() as connection:
+            counts.append(connection.scalar(COUNT))
+            sell(connection, 2)
+
+    counts: list[int] = []
+    listen(shop, "checkout", lambda: "SELECT count(*) FROM sales")
+    assert "use a second engine" in shop.order(read_and_write).reason
+    assert (counts, shop.list_sales()) == ([0], [])
+    shop.check_application_can_write()
+
+
 @on(*SQLITE[:1], "sqlalchemy mariadb pymysql")
 def test_connection_that_was_read_only_stays_so(shop: Shop) -> None:
     sql = "PRAGMA query_only = 1" if shop.engine.name == "sqlite" else "SET SESSION TRANSACTION READ ONLY"
