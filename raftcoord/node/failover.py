@@ -55,7 +55,7 @@ class PrepareRequest:
         """Send the request to ``session``. Raises LocalProtocolError if it cannot be sent."""
         self._until = self._time() + timeout_ms / 1000
         session.endpoint.prepare(self._txid, self._payload, timeout_ms, partial(self._on_vote, session), self._is_call)
-        session.record_vote(self._txid)  # before the vote, because an abort can come first
+        session.votes.add(self._txid, session)  # before the vote, because an abort can come first
         session.open_prepares[self._txid] = self._time()
 
     def _on_vote(self, session: ParticipantSession, vote: Vote | VoteUnknown) -> None:
@@ -67,7 +67,7 @@ class PrepareRequest:
             self._voted(vote)
             return
         else:
-            session.forget_vote(self._txid)
+            session.votes.discard(self._txid, session)
         is_unavailable = isinstance(vote, VoteUnknown) or vote.cause is AbortCause.UNAVAILABLE
         if is_unavailable and self._try_other_instance(session):
             return

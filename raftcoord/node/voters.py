@@ -1,6 +1,6 @@
 """Finds the instance that voted for a branch, so that the same version of the participant's code finishes it.
 
-The node that requested a vote has a record of it in the instance's session. Any other node, or the same one after a
+The node that requested a vote has a record of it (``sessions.VoteRecords``). Any other node, or the same one after a
 restart, asks the connected instances (api/voters.py). Nothing is stored: a voter that has crashed cannot finish its
 branches anyway.
 """
@@ -39,16 +39,17 @@ class Voters:
         self._queued: dict[str, list[_Search]] = {}
 
     def take_recorded(self, name: str, txid: TxId) -> ParticipantSession | None:
-        """Return the voter if exactly one instance has a record of the vote, and delete the records."""
-        recorded = [session for session in self._sessions.all_sessions(name) if session.forget_vote(txid)]
-        return recorded[0] if len(recorded) == 1 and recorded[0].keeps_branches else None
+        """Return the recorded voter if it can finish the branch, and delete the record."""
+        sessions = self._sessions.all_sessions(name)
+        voter = sessions[0].votes.take_voter(txid) if sessions else None
+        return voter if voter is not None and voter.keeps_branches else None
 
     def needs_search(self, name: str) -> bool:
         """Return whether the voter can be another instance than the one that would get the outcome anyway."""
         sessions = self._sessions.all_sessions(name)
         if self._timers.time() < self._sessions.expected_until(name):
             return True
-        return len(sessions) > 1 and any(session.keeps_branches for session in sessions)
+        return len(sessions) > 1 and sessions[0].votes.can_be_searched
 
     def search(self, name: str, txid: TxId, on_voter: OnVoter) -> None:
         """Ask the instances of ``name`` which has voted for ``txid``. ``on_voter`` is called after this returns."""
