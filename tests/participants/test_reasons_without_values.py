@@ -221,9 +221,9 @@ def test_parameters_of_a_blocked_statement_are_not_quoted(tmp_path: Path) -> Non
             second.exec_driver_sql("INSERT INTO cards VALUES (?, 1)", (card,))
 
     url = f"sqlite:///{tmp_path}/cards.db"
-    with closing(type("Blocked", (Cards,), {"reserve": reserve})("cards", url)) as cards:
-        with pytest.raises(DatabaseBusy, match="database is locked") as busy:
-            cards.prepare(TxId.new(), "y4242")
+    cards = type("Blocked", (Cards,), {"reserve": reserve})("cards", url)
+    with closing(cards), pytest.raises(DatabaseBusy, match="database is locked") as busy:
+        cards.prepare(TxId.new(), "y4242")
     assert "y4242" not in str(busy.value)
 
 
