@@ -22,12 +22,16 @@ import raftcoord
 # -- Change this part for your participants.
 
 PROGRAM = Path(__file__).with_name("account.py")
+# Each command serves one participant. It runs in a temporary directory, with RAFTCOORD_CONFIG set.
 COMMANDS = {name: [sys.executable, PROGRAM, name] for name in ("alice", "bob")}
 ROUNDS = 2  # each kills the leader and the next participant
 
 
 def make_payloads():
-    """Return one request. One participant must refuse some requests, so that the others run `cancel`."""
+    """Return one request. One participant must refuse some requests, so that the others run `cancel`.
+
+    If you have only one participant, keep an account for that purpose.
+    """
     payer, payee = random.sample(list(COMMANDS), 2)
     cents = random.randint(1, 50)
     if random.random() < 0.3:

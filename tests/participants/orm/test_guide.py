@@ -21,11 +21,12 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import new_database
 from tests.participants.seat_participant import rows
 from tests.support.pages import blocks
-from tests.support.paths import program_environment
+from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
 pytestmark = [pytest.mark.slow("it starts other programs"), pytest.mark.real_start]
 
+EXAMPLES = ROOT / "docs" / "examples" / "models"
 SETTINGS = """
 INSTALLED_APPS = ["shop"]
 SECRET_KEY = "test"
@@ -58,6 +59,7 @@ def test_another_order(shop_client, number):
 
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shutil.copytree(EXAMPLES, tmp_path, dirs_exist_ok=True)
     for code in blocks("python models"):
         name = code.splitlines()[0].removeprefix("# ")
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -88,6 +90,14 @@ def running(*arguments: str) -> Iterator[None]:
         process.terminate()
         process.wait(60)
     assert "Traceback" not in Path("log").read_text()
+
+
+def test_guide_shows_the_code_of_the_examples() -> None:
+    examples = "".join(path.read_text() for path in EXAMPLES.glob("*.py"))
+    shown = [code for code in blocks("python models") if (EXAMPLES / code.split()[1]).exists()]
+    shown = [code.partition("\n")[2] for code in shown] + blocks("python models excerpt")
+    assert shown
+    assert [code for code in shown if code not in examples] == []
 
 
 def test_tests_of_the_guide_pass() -> None:
