@@ -26,6 +26,15 @@ NOT_SILENT = {
     "Django: SQLite cursors outside their block",
     "SQLite: unsupported features",
     "SQLite: rows that cannot be prepared",
+    # The participant's call or start fails with a logged error, and stores nothing.
+    "Participants: SET TRANSACTION",
+    "Participants: a result after a change of role or schema",
+    "Participants: statements that end SQLite's transaction",
+    "Participants: a cancelled query",
+    "Participants: a scoped session outside the transaction",
+    "Participants: a row as the result",
+    "Participants: a rollback without an exception",
+    "Participants: a refused login",
     # The program reads and stores the same data.
     "Timeouts",
     "An earlier serialization failure",
