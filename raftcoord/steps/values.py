@@ -15,7 +15,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
 from raftcoord.values import modules
-from raftcoord.values.removed_fields import RemovedFields
+from raftcoord.values.removed_fields import check_removed
 from raftcoord.values.snapshots import EXACT_LEAVES, DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
 
 _log: Final = logging.getLogger("raftcoord.values")
@@ -48,7 +48,7 @@ def load(text: str, *, near: str = "", is_for_job: bool = False) -> Any:
     The module ``near`` is searched first for classes that have moved. With ``is_for_job``, DoesNotFit is also raised if
     a class lacks the field for a stored value.
     """
-    restorer = Restorer(near, on_removed=RemovedFields().check) if is_for_job else Restorer(near)
+    restorer = Restorer(near, on_removed=check_removed) if is_for_job else Restorer(near)
     try:
         return restorer.restore(_unpack(text), None)
     except DoesNotFit:

@@ -1,4 +1,4 @@
-"""Finds the fields of an instance that have their declared default."""
+"""Finds the fields of an instance that have an empty default, such as 0, None or []."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _constants: Final = WeakKeyDictionary[type, dict[str, Any]]()
 
 
 def find_fields_with_default(instance: object) -> list[str]:
-    """Return the fields of a dataclass, model, Struct or named tuple whose values equal their constant defaults."""
+    """Return the fields of a dataclass, model, Struct or named tuple that still have their empty defaults."""
     kind = type(instance)
     if kind not in _constants:
         _constants[kind] = {
             name: factory() if factory in _EMPTY_FACTORIES else default
             for name, default, factory in _list_declarations(kind)
         }
-    return [name for name, default in _constants[kind].items() if _has_value(instance, name, default)]
+    return [name for name, default in _constants[kind].items() if _has_empty_value(instance, name, default)]
 
 
 def _list_declarations(kind: Any) -> Iterator[tuple[str, Any, Any]]:
@@ -44,8 +44,8 @@ def _list_declarations(kind: Any) -> Iterator[tuple[str, Any, Any]]:
         yield from ((name, default, None) for name, default in kind._field_defaults.items())
 
 
-def _has_value(instance: object, name: str, expected: object) -> bool:
+def _has_empty_value(instance: object, name: str, expected: object) -> bool:
     with suppress(Exception):  # the field may be unset, and comparing arrays fails
         value = getattr(instance, name)
-        return type(value) is type(expected) and bool(value == expected)
+        return type(value) is type(expected) and not value and bool(value == expected)
     return False

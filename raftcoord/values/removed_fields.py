@@ -2,12 +2,12 @@
 
 The branch or job waits, because the code that stored the value may have used it. There are two exceptions:
 
-    a default                The field was not given, and had its declared default.
+    an empty default         The field was not given, and had its declared default, such as 0, None or [].
     a computed attribute     It never was a field, and is restored with the instance.
 
 A field counts as given if the caller of a participant has sent it, or if a pydantic model lists it as set. Other
 instances do not record that, so their fields count as given if they differ from the default. If a snapshot does not
-list the fields that had their default, only an empty value that was certainly not given counts as one.
+list the fields that had such a default, only an empty value that was certainly not given counts as one.
 """
 
 from __future__ import annotations
@@ -24,50 +24,42 @@ from raftcoord.values.snapshots import DoesNotFit, InstanceState, RemovedField, 
 _EMPTY_COLLECTIONS: Final = (["dict"], ["frozenset"], ["list"], ["set"], ["tuple"])
 
 
-class RemovedFields:
-    """Provides the ``on_removed`` of a Restorer, which raises DoesNotFit if a value would be lost."""
+def check_removed(field: RemovedField) -> None:
+    """Judge a field of a result or of a job's arguments. Raises DoesNotFit if a value would be lost."""
+    state = InstanceState(*field.state)
+    is_listed = field.name in (state.listed or ())
+    if is_model(field.kind):
+        _judge(field, is_given=is_listed)
+    elif state.defaults is not None:
+        _judge(field, is_given=False)
+    elif state.listed and not is_listed:  # the list has all fields
+        refuse_if_unrestorable(field)
+    else:  # even an empty value may differ from the default
+        _judge(field, is_given=is_listed or not _may_be_computed(field))
 
-    def __init__(self) -> None:
-        self.defaults: set[str] = set()
-        """The removed fields that had their default, if it is not empty. The first phase may have used it."""
 
-    def check(self, field: RemovedField) -> None:
-        """Judge a field of a result or of a job's arguments."""
-        state = InstanceState(*field.state)
-        is_listed = field.name in (state.listed or ())
-        if is_model(field.kind):
-            self._judge(field, is_given=is_listed)
-        elif state.defaults is not None:
-            self._judge(field, is_given=False)
-        elif state.listed and not is_listed:  # the list has all fields
-            refuse_if_unrestorable(field)
-        else:  # even an empty value may differ from the default
-            self._judge(field, is_given=is_listed or not _may_be_computed(field))
+def watch_payload(state: list[Any], read_sent: Callable[[], Payload]) -> Callable[[RemovedField], None]:
+    """Return the function that judges a field of the payload that has the stored ``state``."""
+    find_sent = cache(lambda: set(_find_sent(["instance", "", *state], read_sent())))
 
-    def watch_payload(self, state: list[Any], read_sent: Callable[[], Payload]) -> Callable[[RemovedField], None]:
-        """Return the function that judges a field of the payload that has the stored ``state``."""
-        find_sent = cache(lambda: set(_find_sent(["instance", "", *state], read_sent())))
+    def check(field: RemovedField) -> None:
+        attributes, _, listed, *_ = InstanceState(*field.state)
+        _judge(field, is_given=field.name in listed if listed else (id(attributes), field.name) in find_sent())
 
-        def check(field: RemovedField) -> None:
-            attributes, _, listed, *_ = InstanceState(*field.state)
-            self._judge(field, is_given=field.name in listed if listed else (id(attributes), field.name) in find_sent())
+    return check
 
-        return check
 
-    def _judge(self, field: RemovedField, *, is_given: bool) -> None:
-        state = InstanceState(*field.state)
-        is_empty = _is_empty(state.attributes[field.name])
-        if state.computed is None:
-            is_computed = not is_given and _may_be_computed(field)
-        else:
-            is_computed = field.name in state.computed
-        is_default = is_empty if state.defaults is None else field.name in state.defaults
-        if is_computed:
-            refuse_if_unrestorable(field)
-        elif is_given or not is_default:
-            raise _make_error(field)
-        elif not is_empty:
-            self.defaults.add(f"{field.kind.__name__}.{field.name}")
+def _judge(field: RemovedField, *, is_given: bool) -> None:
+    state = InstanceState(*field.state)
+    is_computed = field.name in (state.computed or ())
+    if state.computed is None and not is_given:
+        is_computed = _may_be_computed(field)
+    is_empty = _is_empty(state.attributes[field.name])
+    is_default = is_empty if state.defaults is None else field.name in state.defaults
+    if is_computed:
+        refuse_if_unrestorable(field)
+    elif is_given or not is_default:
+        raise _make_error(field)
 
 
 def _make_error(field: RemovedField) -> DoesNotFit:

@@ -1,7 +1,7 @@
 """Stores a value with one version of a class, restores it with the other, and judges what the function has received.
 
-A value that the second class has no field for must keep the branch or job waiting. The only exception is a default that
-was not given. In a result or job, only a pydantic model records its given fields.
+A value that the second class has no field for must keep the branch or job waiting. The only exception is an empty
+default that was not given. In a result or job, only a pydantic model records its given fields.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.participants.changes.classes import Version, generate
 MODULE: Final = "generated_classes"
 RIGHT: Final = (
     "right values",
-    "right values, without an unsent default",
+    "right values, without an empty default",
     "waits",
     "waits, because a job or result has a renamed field",
 )
@@ -72,6 +72,7 @@ def _judge(subject: str, first: Version, second: Version, sent: dict[str, Any], 
     removed = stored.keys() - {each.name for each in second.fields} - {"cents"}
     records_given = subject == "payload" or "pydantic" in first.library
     given = {name for name in sent if records_given or name not in defaults or stored[name] != defaults[name]}
+    given |= {name for name in stored if stored[name]}  # the first phase may have used a default that is not empty
     try:
         with _define(second) as root, _capture_log() as records:
             value = _run_job(arguments) if subject == "job" else _finish(root, url, subject, outcome(txid))
@@ -89,13 +90,9 @@ def _judge(subject: str, first: Version, second: Version, sent: dict[str, Any], 
     lines = [each.getMessage() for each in records]
     if any(secret in line.replace(str(txid), "") for line in lines for secret in _SECRETS):
         return "the log has a value"
-    for name in removed:
-        is_logged = any(str(txid) in line and f"Part.{name}" in line for line in lines)
-        if stored[name] and subject != "job" and not is_logged:
-            return "a default that is not empty was left out without a warning"
-    if lines and not removed:
+    if lines:
         return "a false alarm"
-    return "right values, without an unsent default" if removed else "right values"
+    return "right values, without an empty default" if removed else "right values"
 
 
 def _judge_wait(reason: str, subject: str, first: Version, second: Version, *, is_lost: bool) -> str:
