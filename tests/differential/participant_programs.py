@@ -152,14 +152,14 @@ class SecondConnection(Program):
 
 
 class SqlAlchemyCore(Program):
-    """Follows the reference of 0.11, which created the engine in ``configure``."""
+    """Creates an engine on the participant's connection in ``configure``."""
 
     databases = EVERY_DATABASE
     votes = "yyyyyn"
 
     def configure(self, connection: Any) -> None:
         urls = {sqlite3.Connection: "sqlite://", psycopg.Connection: "postgresql+psycopg://"}
-        url = urls.get(type(connection), "mysql+pymysql://")
+        url = next((urls[kind] for kind in urls if isinstance(connection, kind)), "mysql+pymysql://")
         engine = sqlalchemy.create_engine(
             url, creator=lambda: connection, poolclass=sqlalchemy.StaticPool, pool_reset_on_return=None
         )
