@@ -208,13 +208,15 @@ class Shop:
                 caller.result()
 
     @contextmanager
-    def prepared_branches(self) -> Iterator[None]:
+    def prepared_branches(self, wait: Any = "completed") -> Iterator[None]:
         """Keep four of the wallet's branches prepared during the block. Then three commit, and one aborts."""
         self._review.may_vote.clear()
         try:
             ids = [str(uuid4()) for _ in range(SLOW_ORDERS)]
             orders = [
-                self._pool.submit(self._order, each, 1000 + index, "review", covered=True, approved=index > 0)
+                self._pool.submit(
+                    self._order, each, 1000 + index, "review", covered=True, approved=index > 0, wait=wait
+                )
                 for index, each in enumerate(ids)
             ]
             until(lambda: all(map(self._is_prepared, ids)), "the slow orders are prepared")
@@ -261,7 +263,9 @@ class Shop:
             number = next(self._numbers)
             self._order(str(uuid4()), 100 + number, "alice", covered=number % 7 > 0, approved=number % 5 > 0)
 
-    def _order(self, order_id: str, cents: int, fraud_check: str, *, covered: bool, approved: bool) -> None:
+    def _order(
+        self, order_id: str, cents: int, fraud_check: str, *, covered: bool, approved: bool, wait: Any = "completed"
+    ) -> None:
         payloads: dict[str, Any] = {
             self.name: {"id": order_id, "covered": covered, **self._fields(cents)},
             fraud_check: approved,
@@ -271,7 +275,7 @@ class Shop:
         while outcome is None and not self._has_ended.is_set():
             with suppress(Unavailable):
                 outcome = self._client.submit(
-                    payloads, key=order_id, created_ms=created_ms, timeout=TIMEOUT_S, wait="completed"
+                    payloads, key=order_id, created_ms=created_ms, timeout=TIMEOUT_S, wait=wait
                 )
         assert outcome is not None, "the wallet has stayed unavailable"
         assert outcome.committed == (covered and approved), outcome.reason

@@ -18,7 +18,7 @@ import msgspec
 import pydantic
 import pytest
 
-from raftcoord import testing
+from raftcoord import limits, testing
 from raftcoord.databases.postgresql import server as postgresql_server
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.tools.database_servers import DatabaseServer
@@ -53,6 +53,12 @@ def nightly(*values: str) -> list[Any]:
 @pytest.fixture(params=["postgresql", *nightly("mariadb")])
 def server(request: pytest.FixtureRequest) -> Any:
     return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(autouse=True)
+def short_wait_for_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The recipes are for branches that outlast their voter, so each stop would otherwise take the whole wait."""
+    monkeypatch.setattr(limits, "VOTER_WAIT_MS", 200)
 
 
 @pytest.fixture
@@ -134,7 +140,7 @@ def test_field_is_added_and_rolled_back(shop: Shop, library: str, caplog: pytest
 def test_early_rollback_waits_until_the_field_returns(shop: Shop) -> None:
     with_field = wallet_with("dataclass", cents=REQUIRED, tip=0)
     shop.open(with_field, with_tip)
-    with shop.prepared_branches():
+    with shop.prepared_branches(wait="decided"):  # they cannot complete without the field
         shop.change_callers(without_tip)
         shop.replace_instances(Wallet)
     advice = "declare and handle the field again"
