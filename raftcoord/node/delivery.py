@@ -270,7 +270,8 @@ class _DeliveryQueue:
         if session is outcome.voter:  # the time for which it has left the prepare unanswered counts too
             outcome.asked_at = session.open_prepares.get(outcome.txid, outcome.asked_at)
         outcome.attempt += 1
-        timeout_at = outcome.asked_at + self._bounds.delivery_answer_ms / 1000
+        answer_s = self._bounds.delivery_answer_ms / 1000
+        timeout_at = outcome.asked_at + (answer_s if outcome.voter is None else answer_s / 2)
         outcome.timer = self._timers.call_at(timeout_at, partial(self._on_timeout, outcome))
         events = self._delivery.events
         if events.transactions_wanted:
@@ -282,15 +283,19 @@ class _DeliveryQueue:
     def _on_timeout(self, outcome: _PendingDelivery) -> None:
         """Handle a response timeout by sending the outcome to another instance, if there is one.
 
-        A voter that answers other requests only has a backlog, so it gets more time.
+        A voter that answers a probe only has a backlog or a slow function, so it gets more time.
         """
         if (voter := outcome.voter) is not None:
-            silent_at = voter.responsive_at + self._bounds.delivery_answer_ms / 1000
+            now = self._timers.time()
+            answer_s = self._bounds.delivery_answer_ms / 1000
+            silent_at = max(outcome.asked_at, voter.responsive_at, voter.probed_at) + answer_s
             lost_at = min(silent_at, outcome.asked_at + limits.VOTER_WAIT_MS / 1000)
-            if self._timers.time() < lost_at:
-                outcome.timer = self._timers.call_at(lost_at, partial(self._on_timeout, outcome))
+            if now < lost_at and not voter.has_outage:
+                voter.endpoint.request_vote_ages([], partial(self._on_probe_answered, voter))
+                check_at = min(lost_at, now + answer_s / 2)
+                outcome.timer = self._timers.call_at(check_at, partial(self._on_timeout, outcome))
                 return
-            voter.is_silent = self._timers.time() >= silent_at
+            voter.is_silent = now >= silent_at
         other = self._delivery.sessions.pick(self._name, but=outcome.session, for_outcome=True)
         if other is None or (other.has_outage and outcome.session is not None and not outcome.session.has_outage):
             outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
@@ -300,6 +305,9 @@ class _DeliveryQueue:
         outcome.is_voter_lost |= outcome.voter is not None
         outcome.voter = None
         self._send(outcome, other)
+
+    def _on_probe_answered(self, voter: ParticipantSession, ages: object) -> None:
+        voter.probed_at = self._timers.time()
 
     def _make_ready(self, outcome: _PendingDelivery) -> None:
         outcome.timer = None

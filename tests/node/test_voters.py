@@ -195,10 +195,22 @@ async def test_voter_loses_the_branch_only_after_repeated_failures(error: Except
 async def test_silent_voter_loses_the_branch_after_five_seconds() -> None:
     async with running() as world:
         voter = await world.start()
+        txid = await world.call()
+        other = await world.start()
+        for link in voter.worker._links:
+            link.on_request = lambda *_: None  # as in a frozen process
+        await world.commit(txid)
+        assert await world.finisher(txid, 4.9) is None
+        assert await world.finisher(txid, 0.2) is other
+
+
+async def test_voter_that_is_busy_with_one_function_keeps_the_branch_longer() -> None:
+    async with running() as world:
+        voter = await world.start()
         voter.hangs_in = txid = await world.call()
         other = await world.start()
         await world.commit(txid)
-        assert await world.finisher(txid, 4.9) is None
+        assert await world.finisher(txid, 19.9) is None
         assert await world.finisher(txid, 0.2) is other
 
 
