@@ -9,6 +9,9 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
+MEMBER_KEY: Final = "[member]"
+"""The part of an error's location that ignored_keys.py adds for a member of a union. It is not shown."""
+
 _MASK: Final = "***"
 _NAME: Final = re.compile(r"[^\W\d][\w-]{0,39}")
 _WHOLE_WORD_LENGTH_MAX: Final = 3
@@ -69,14 +72,30 @@ def describe_pydantic_error(error: Any, sent: object, declared: Collection[str])
     """Describe a ValidationError. ``declared`` has the names of the fields and classes; other keys are data."""
     problems = []
     for problem in error.errors():
-        path = [
-            str(part) if isinstance(part, int) or part in declared or part in _PYDANTIC_LABELS else "*"
-            for part in problem["loc"]
-        ]
+        path = [_show_part(part, declared) for part in problem["loc"] if part != MEMBER_KEY]
         if problem["type"] in ("extra_forbidden", "unexpected_keyword_argument"):
             path[-1] = show_name(problem["loc"][-1])
         problems.append(f"{'.'.join(path) or 'the payload'}: {_describe_problem(problem, sent)}")
     return "; ".join(dict.fromkeys(problems))
+
+
+def describe_ignored_key(holder: object, path: tuple[Any, ...], sent: object, declared: Collection[str]) -> str:
+    """Describe the key at ``path`` in ``holder``, which is a part of ``sent`` unless a validator has changed it."""
+    *parents, key = (*next(_list_paths_to(holder, sent), ()), *path)
+    shown = [*(_show_part(part, declared) for part in parents), str(key) if isinstance(key, int) else show_name(key)]
+    return f"{'.'.join(shown)}: Extra inputs are not permitted"
+
+
+def _list_paths_to(part: object, sent: object) -> Iterator[tuple[Any, ...]]:
+    if sent == part:
+        yield ()
+    elif isinstance(sent, dict | list):
+        for key, each in sent.items() if isinstance(sent, dict) else enumerate(sent):
+            yield from ((key, *path) for path in _list_paths_to(part, each))
+
+
+def _show_part(part: Any, declared: Collection[str]) -> str:
+    return str(part) if isinstance(part, int) or part in declared or part in _PYDANTIC_LABELS else "*"
 
 
 def _describe_problem(problem: dict[str, Any], sent: object) -> str:

@@ -21,7 +21,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from raftcoord.errors import LocalProtocolError, did_you_mean
-from raftcoord.participants import invalid_payloads, unknown_fields
+from raftcoord.participants import ignored_keys, invalid_payloads, unknown_fields
 from raftcoord.participants.invalid_payloads import describe_type, show_name
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload
@@ -79,10 +79,24 @@ def make_payload_reader(kind: type, *, is_lenient: bool = False) -> Callable[[Pa
 
     With ``is_lenient``, models and Structs ignore unknown fields unless their classes forbid them.
     """
+    read_whole = _make_class_reader(kind, is_lenient=is_lenient, is_nested=False)
+
+    def read(payload: Payload) -> Any:
+        with ignored_keys.collect() as reasons:
+            made = read_whole(payload)
+        if reasons:
+            raise VoteNo(reasons[0])
+        return made
+
+    return read
+
+
+def _make_class_reader(kind: type, *, is_lenient: bool, is_nested: bool) -> Callable[[Payload], Any]:
+    """Return a reader that records a reason for a field that its class ignores, so that no union skips the class."""
     if is_struct(kind):
         return _make_struct_reader(kind, is_lenient=is_lenient)
     if is_model(kind):
-        return _make_model_reader(kind, is_lenient=is_lenient)
+        return _make_model_reader(kind, is_lenient=is_lenient, is_nested=is_nested)
     if not dataclasses.is_dataclass(kind):
         raise LocalProtocolError(
             f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct; decorate the class "
@@ -115,13 +129,13 @@ def _make_struct_reader(kind: Any, *, is_lenient: bool) -> Callable[[Payload], A
         except msgspec.ValidationError as error:
             raise VoteNo(invalid_payloads.describe_msgspec_error(error, payload)) from None
         if not is_lenient and (reason := next(unknown_fields.list_ignored_fields(info, payload), "")):
-            raise VoteNo(reason)
+            ignored_keys.record([reason])
         return made
 
     return read
 
 
-def _make_model_reader(kind: Any, *, is_lenient: bool) -> Callable[[Payload], Any]:
+def _make_model_reader(kind: Any, *, is_lenient: bool, is_nested: bool) -> Callable[[Payload], Any]:
     from pydantic import ValidationError
 
     try:
@@ -131,12 +145,12 @@ def _make_model_reader(kind: Any, *, is_lenient: bool) -> Callable[[Payload], An
     if is_lenient:
         validator = unknown_fields.ModelValidator(kind.model_validate, kind.model_validate_json)
     else:
-        validator = unknown_fields.make_strict_validator(kind)
+        validator = unknown_fields.make_strict_validator(kind, is_nested=is_nested)
     declared = unknown_fields.list_declared_names(kind)
 
     def validate(payload: Payload) -> Any:
         try:
-            return validator.from_python(payload)
+            return ignored_keys.run_attempt(validator.from_python, payload)
         except ValidationError as error:
             # A strict model accepts text for a Decimal only in JSON, and JSON has no binary data.
             try:
@@ -149,9 +163,14 @@ def _make_model_reader(kind: Any, *, is_lenient: bool) -> Callable[[Payload], An
 
     def read(payload: Payload) -> Any:
         try:
-            return validate(payload)
+            with ignored_keys.collect() as ignored:
+                made = validate(payload)
         except ValidationError as error:
             raise VoteNo(invalid_payloads.describe_pydantic_error(error, payload, declared)) from None
+        if ignored:
+            holder, path = ignored[0]
+            ignored_keys.record([invalid_payloads.describe_ignored_key(holder, path, payload, declared)])
+        return made
 
     return read
 
@@ -184,7 +203,7 @@ def _make_reader(kind: Any, where: str, build: _Build) -> Reader:
         if dataclasses.is_dataclass(kind):
             return _make_dataclass_reader(kind, build)
         if is_model(kind) or is_struct(kind):
-            return _make_nested_reader(make_payload_reader(kind, is_lenient=build.is_lenient))
+            return _make_nested_reader(_make_class_reader(kind, is_lenient=build.is_lenient, is_nested=True))
     raise LocalProtocolError(
         f"{where} has the type {kind!r}, which is not supported in a payload; use str, int, float, bool, bytes, "
         "Decimal, UUID, datetime, date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a "
@@ -247,9 +266,12 @@ def _make_enum_reader(kind: type[Enum]) -> Reader:
 def _make_nested_reader(read_whole: Callable[[Payload], Any]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         try:
-            return read_whole(value)
+            with ignored_keys.collect() as reasons:
+                made = read_whole(value)
         except VoteNo as refused:
             raise VoteNo(f"{where}: {refused}") from None
+        ignored_keys.record(f"{where}: {reason}" for reason in reasons)
+        return made
 
     return read
 
@@ -270,7 +292,7 @@ def _make_union_reader(readers: list[Reader]) -> Reader:
         reasons = []
         for each in readers:
             try:
-                return each(value, where)
+                return ignored_keys.run_attempt(each, value, where)
             except VoteNo as refused:
                 reasons.append(str(refused))
         raise VoteNo("; or ".join(reasons))

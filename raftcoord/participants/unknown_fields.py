@@ -1,22 +1,30 @@
 """Makes pydantic and msgspec refuse unknown fields at every level, although both ignore them by default.
 
 The user's classes are not changed. A model is validated with a copy of its schema, so a ``before`` validator can still
-consume a key, and a model that allows extra fields keeps them. msgspec has no such validators, so its payload is
-compared with the declared types.
+consume a key, and a model that allows extra fields keeps them. The copy forbids unknown fields if that error is certain
+to be reported; otherwise it records them (ignored_keys.py). msgspec has no such validators, so its payload is compared
+with the declared types.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 from raftcoord.errors import LocalProtocolError, did_you_mean
+from raftcoord.participants import ignored_keys
 from raftcoord.participants.invalid_payloads import show_name
+from raftcoord.participants.model_schemas import (
+    Schema,
+    build_validator,
+    ignores_extras,
+    list_alias_paths,
+    list_schemas,
+    rewrite_schema,
+)
 from raftcoord.types import Payload
-
-_OBJECT_SCHEMAS: Final = ("dataclass-args", "model-fields", "typed-dict")
-_USER_DATA_KEYS: Final = ("config", "custom_error_context", "default", "expected", "members", "metadata")
-"""The keys of a schema whose values are not schemas."""
 
 
 class ModelValidator(NamedTuple):
@@ -26,80 +34,95 @@ class ModelValidator(NamedTuple):
     from_json: Callable[[str], Any]
 
 
-def make_strict_validator(kind: Any) -> ModelValidator:
-    """Return a validator for the model ``kind`` that drops no field. Raises LocalProtocolError if there is none."""
+def make_strict_validator(kind: Any, *, is_nested: bool) -> ModelValidator:
+    """Return a validator for the model ``kind`` that raises an error or records an IgnoredKey for an unknown field.
+
+    With ``is_nested``, it always records, because a union in the enclosing dataclass would catch the error. Raises
+    LocalProtocolError if there is no such validator.
+    """
     from pydantic import BaseModel
-    from pydantic_core import SchemaValidator
 
-    lenient: list[str] = []
-    schema = _forbid_extras(kind.__pydantic_core_schema__, {}, kind.__name__, lenient)
-    if not lenient:
-        return ModelValidator(kind.model_validate, kind.model_validate_json)
-    if getattr(kind.model_validate, "__func__", None) is not vars(BaseModel)["model_validate"].__func__:
-        raise _make_lenient_error(lenient, f"{kind.__name__} overrides model_validate")
-    config = None
-    for node in _list_schemas(schema):
-        if node.get("cls") is kind:
-            config = node.get("config")
-        if node.get("custom_init"):  # that method calls the class's own validator
-            inside: list[str] = []
-            _forbid_extras(node["cls"].__pydantic_core_schema__, {}, node["cls"].__name__, inside)
-            if inside:
-                raise _make_lenient_error(inside, f"{node['cls'].__name__} defines __init__")
+    own = ModelValidator(kind.model_validate, kind.model_validate_json)
+    schema = kind.__pydantic_core_schema__
+    nodes = list(list_schemas(schema))
+    lenient = _list_lenient_classes(kind)
+    has_hidden_keys = any(_has_alias_path(node) or _is_table(node.get("cls")) for node in nodes)
+    if not lenient and not has_hidden_keys:
+        return own
+    definer = next(base for base in kind.__mro__ if "model_validate" in vars(base))
+    if definer is not BaseModel and definer.__module__ != "sqlmodel.main":
+        _require_none(lenient, f"{kind.__name__} overrides model_validate", "")
+        return own
     try:
-        validator = SchemaValidator(schema, config, _use_prebuilt=False)  # by default, each class's own one is reused
+        if not (is_nested or has_hidden_keys or any(map(_can_hide_error, nodes))):
+            forbidding = build_validator(kind, rewrite_schema(schema, _forbid_extras))
+            return ModelValidator(forbidding.validate_python, forbidding.validate_json)
+        recording = ignored_keys.make_recording_validator(kind)
     except TypeError:
-        raise _make_lenient_error(lenient, "this version of pydantic is too old") from None
-    return ModelValidator(validator.validate_python, validator.validate_json)
+        _require_none(lenient, "this version of pydantic is too old", "upgrade pydantic, or ")
+        return own
+    if _is_table(kind):  # only its model_validate checks the types; model_validate_json accepts any value
+        from_python = partial(_validate_and_check, own.from_python, recording.validate_python)
+        return ModelValidator(from_python, lambda text: from_python(json.loads(text), strict=False))
+    # A recording validator passes Python values on, and a strict model accepts text for a Decimal only in JSON.
+    from_json = partial(_validate_and_check, own.from_json, partial(recording.validate_json, strict=False))
+    return ModelValidator(recording.validate_python, from_json)
 
 
-def _make_lenient_error(names: list[str], why: str) -> LocalProtocolError:
-    return LocalProtocolError(
-        f"a payload's unknown fields would be dropped by {', '.join(sorted(set(names)))}, and raftcoord cannot detect "
-        f'them, because {why}; configure each of these classes with extra="forbid" or extra="allow"'
-    )
+def _validate_and_check(validate: Callable[..., Any], check: Callable[..., Any], sent: Any, **options: Any) -> Any:
+    made = validate(sent, **options)
+    check(sent, **options)
+    return made
 
 
-def _forbid_extras(node: Any, config: dict[str, Any], owner: str, lenient: list[str]) -> Any:
-    """Return a copy of a part of a core schema. Append the name of each class that ignored extras to ``lenient``."""
-    if type(node) in (list, tuple):
-        return type(node)(_forbid_extras(each, config, owner, lenient) for each in node)
-    if not isinstance(node, dict):
+def _require_none(lenient: list[str], why: str, other_remedy: str) -> None:
+    if lenient:
+        raise LocalProtocolError(
+            f"a payload's unknown fields would be dropped by {', '.join(lenient)}, and raftcoord cannot detect them, "
+            f'because {why}; {other_remedy}configure each of these classes with extra="forbid" or extra="allow"'
+        ) from None
+
+
+def _list_lenient_classes(kind: Any) -> list[str]:
+    """Return the names of the classes in a model that ignore unknown fields."""
+    names = set()
+    unnamed = []
+
+    def visit(node: Schema, config: Schema) -> Schema:
+        if ignores_extras(node, config):
+            unnamed.append(node)
+        if unnamed and node["type"] in ("dataclass", "model", "typed-dict"):  # a class follows its fields
+            names.add(node.get("cls", kind).__name__)
+            unnamed.clear()
         return node
-    if not _is_schema(node):
-        return {key: _forbid_extras(each, config, owner, lenient) for key, each in node.items()}
-    config = node.get("config", config)
-    owner = getattr(node.get("cls"), "__name__", owner)
-    copy = {
-        key: each if key in _USER_DATA_KEYS else _forbid_extras(each, config, owner, lenient)
-        for key, each in node.items()
-    }
-    behavior = node.get("extra_behavior") or config.get("extra_fields_behavior")
-    if node["type"] in _OBJECT_SCHEMAS and behavior not in ("allow", "forbid"):
-        copy["extra_behavior"] = "forbid"
-        lenient.append(owner)
-    return copy
+
+    rewrite_schema(kind.__pydantic_core_schema__, visit)
+    return sorted(names)
 
 
-def _is_schema(node: dict[Any, Any]) -> bool:
-    """Return False for a dict of fields or of a union's choices, even if one of them is named "type"."""
-    return isinstance(node.get("type"), str)
+def _forbid_extras(node: Schema, config: Schema) -> Schema:
+    return node | {"extra_behavior": "forbid"} if ignores_extras(node, config) else node
 
 
-def _list_schemas(node: Any) -> Iterator[dict[str, Any]]:
-    if isinstance(node, dict):
-        if _is_schema(node):
-            yield node
-        node = [each for key, each in node.items() if not _is_schema(node) or key not in _USER_DATA_KEYS]
-    if isinstance(node, list | tuple):
-        for each in node:
-            yield from _list_schemas(each)
+def _can_hide_error(node: Schema) -> bool:
+    """Return whether a schema can catch an error, or has an ``__init__``, which calls the class's own validator."""
+    catches = node["type"] in ("function-wrap", "union") or node.get("on_error", "raise") != "raise"
+    return catches or bool(node.get("custom_init"))
+
+
+def _has_alias_path(node: Schema) -> bool:
+    return any(len(path) > 1 for path in list_alias_paths(node))
+
+
+def _is_table(kind: Any) -> bool:
+    """Return whether ``kind`` is a SQLModel table, whose ``__init__`` ignores unknown fields in any configuration."""
+    return bool(getattr(kind, "model_config", {}).get("table"))
 
 
 def list_declared_names(kind: Any) -> set[str]:
     """Return the names of the classes, fields and aliases in a pydantic class, at every level."""
     names: set[str] = set()
-    for node in _list_schemas(getattr(kind, "__pydantic_core_schema__", None)):
+    for node in list_schemas(getattr(kind, "__pydantic_core_schema__", None)):
         fields = node.get("fields")
         declared = [
             getattr(node.get("cls"), "__name__", None),
