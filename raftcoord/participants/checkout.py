@@ -3,22 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, NamedTuple
+from contextlib import contextmanager, suppress
+from contextvars import Context
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, CursorResult, NestedTransaction, RootTransaction, event
 from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.engine.cursor import CursorFetchStrategy, FullyBufferedCursorFetchStrategy
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
+from raftcoord.participants.read_only import run_on_driver
+
+COUNT_WRITES: Final = (
+    "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select', 'Com_replace', "
+    "'Com_replace_select', 'Com_update', 'Com_update_multi', 'Com_delete', 'Com_delete_multi', 'Com_load')"
+)
+"""MariaDB's and MySQL's counters of the session's writes."""
+_WRITE_QUERIES: Final = {
+    # A savepoint gets a transaction id when it first writes or locks a row, and its rollback releases that id.
+    "postgresql": "SELECT count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'",
+    "sqlite": "SELECT total_changes()",
+    "mariadb": COUNT_WRITES,
+    "mysql": COUNT_WRITES,
+}
 
 
 class _Writes(NamedTuple):
     """The writes of a transaction. A rollback to a savepoint restores the earlier value."""
 
     kept: int = 0
+    possible: int = 0
+    """The statements that have returned rows. Only the database can tell whether they have written."""
     has_dropped: bool = False
     """Whether a second session has discarded some by closing."""
 
@@ -31,6 +49,8 @@ class Checkout(Connection):
     """During a request, receives the start and the error of each statement, even if the function catches it."""
     before_transaction: Callable[[], None] | None = None
     """Called at each statement before which a plain session would have begun its transaction."""
+    listeners_context: Context | None = None
+    """The context variables before the request's first function, and thus as the engine's listeners have seen them."""
     writes = _Writes()
 
     def begin(self) -> RootTransaction:
@@ -63,11 +83,17 @@ class Checkout(Connection):
     def _observe(self, method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         if self.before_transaction is not None and not self.in_nested_transaction():
             self.before_transaction()
+        savepoint = self.get_nested_transaction()
+        is_watched = isinstance(savepoint, _Savepoint) and savepoint.watch_statement()
         if self.driver_session is not None:
             self.driver_session.record_start()
         result = method(*arguments, **keywords)
         if _is_write(result):
             self.writes = self.writes._replace(kept=self.writes.kept + 1)
+        elif not isinstance(result, CursorResult) or result.returns_rows:
+            self.writes = self.writes._replace(possible=self.writes.possible + 1)
+            if is_watched and self.dialect.name == "sqlite":
+                _finish_statement(result)
         return result
 
     @contextmanager
@@ -81,8 +107,8 @@ class Checkout(Connection):
         yield
         if self.writes.has_dropped:
             raise LocalProtocolError(
-                "a second session on the function's connection was closed with uncommitted writes, which discards "
-                "them. Call that session's commit() or rollback() before it is closed"
+                "a second session on the function's connection was closed with uncommitted writes or row locks, "
+                "which discards them. Call that session's commit() or rollback() before it is closed"
             )
 
 
@@ -92,8 +118,26 @@ class _Savepoint(NestedTransaction):
     """Whether it belongs to the session that the function has received."""
 
     def __init__(self, connection: Checkout) -> None:
+        # An outermost one that is not the function's comes from get_bind(), whose plain session discards writes too.
+        self._is_inner = connection.in_nested_transaction()
+        self._is_postgresql = connection.dialect.name == "postgresql"
+        self._first_count: object = None
         super().__init__(connection)
         self._before = connection.writes
+
+    def watch_statement(self) -> bool:
+        """Return whether ``close`` may need the database's count of writes. Call this before each statement."""
+        if self.is_own or not self._is_inner:
+            return False
+        if self._first_count is None and not self._is_postgresql:
+            self._first_count = self._count_writes()
+        return True
+
+    def _count_writes(self) -> object:
+        """Return the database's count, or None if the transaction has failed, and so has no writes to keep."""
+        with suppress(Exception):
+            return run_on_driver(self.connection.connection, _WRITE_QUERIES[self.connection.dialect.name])
+        return None
 
     def rollback(self) -> None:
         if self.is_active:
@@ -101,15 +145,30 @@ class _Savepoint(NestedTransaction):
         super().rollback()
 
     def close(self) -> None:
-        if self.is_active:
-            is_dropping = not self.is_own and self.connection.writes != self._before
-            self.connection.writes = self._before._replace(has_dropped=True) if is_dropping else self._before
+        if not self.is_active:
+            super().close()
+            return
+        writes = self.connection.writes
+        self.connection.writes = self._before
+        is_dropping = writes._replace(possible=self._before.possible) != self._before
+        is_unknown = writes != self._before and not is_dropping and self._is_inner and not self.is_own
+        count = self._count_writes() if is_unknown else None
         super().close()
+        if count is not None:
+            is_dropping = count != (self._count_writes() if self._is_postgresql else self._first_count)
+        if is_dropping and not self.is_own:
+            self.connection.writes = self._before._replace(has_dropped=True)
 
 
 def _mark_own_savepoint(session: Session, transaction: object, connection: Connection) -> None:
     if isinstance(savepoint := connection.get_nested_transaction(), _Savepoint):
         savepoint.is_own = True
+
+
+def _finish_statement(result: object) -> None:
+    """Read the rows into the result's buffer, because SQLite counts a statement's writes only when it ends."""
+    if isinstance(result, CursorResult) and type(result.cursor_strategy) is CursorFetchStrategy:
+        result.cursor_strategy = FullyBufferedCursorFetchStrategy(result.cursor)
 
 
 def _is_write(result: object) -> bool:

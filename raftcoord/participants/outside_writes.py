@@ -18,7 +18,7 @@ from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepoin
 
 from raftcoord.databases import drivers
 from raftcoord.databases.session import NO_BRANCH
-from raftcoord.participants.checkout import Checkout
+from raftcoord.participants.checkout import COUNT_WRITES, Checkout
 from raftcoord.participants.read_only import READ_ONLY_CODES, Call, find_call, find_codes, run_on_driver, track_call
 
 _WHY: Final = (
@@ -28,14 +28,12 @@ _WHY: Final = (
 )
 _NEEDS_TOP_LEVEL_CODE: Final = "25001"
 """PostgreSQL's error for VACUUM in a transaction, or for a new isolation level in a savepoint."""
+_FAILED_TRANSACTION_CODE: Final = "25P02"
+"""PostgreSQL's error for a statement in a transaction that has failed."""
 _IN_TRANSACTION_CODE: Final = "1568"
 """MariaDB's and MySQL's error for SET TRANSACTION in an open transaction."""
 _SAVEPOINT: Final = "SAVEPOINT raftcoord_read_only"
 _SAVEPOINT_CLAUSES: Final = (SavepointClause, ReleaseSavepointClause, RollbackToSavepointClause)
-_COUNT_WRITES: Final = (
-    "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select', 'Com_replace', "
-    "'Com_replace_select', 'Com_update', 'Com_update_multi', 'Com_delete', 'Com_delete_multi', 'Com_load')"
-)
 _INFO_KEY: Final = "raftcoord_read_only"
 """The key of a ``_ReadOnlySession`` in a pooled connection's ``info``."""
 
@@ -108,7 +106,7 @@ def _restrict(call: Call, connection: Connection, context: Any) -> AbstractConte
     if isinstance(getattr(context.compiled, "statement", None), _SAVEPOINT_CLAUSES):
         return nullcontext()  # releasing raftcoord's savepoint would release the application's too
     if connection.dialect.name == "postgresql":
-        return _read_only_statement(connection.connection)
+        return _read_only_statement(connection.connection, is_text=context.is_text)
     session = connection.info.get(_INFO_KEY) or _ReadOnlySession(connection.dialect, connection.connection)
     session.identify_transaction(connection)
     if session.has_writable_transaction() and not context.execution_options.get("stream_results"):
@@ -120,11 +118,17 @@ def _restrict(call: Call, connection: Connection, context: Any) -> AbstractConte
 
 
 @contextmanager
-def _read_only_statement(pooled: PoolProxiedConnection) -> Iterator[None]:
+def _read_only_statement(pooled: PoolProxiedConnection, *, is_text: bool) -> Iterator[None]:
     """Use a read-only savepoint or transaction. A setting of the session would reach a pooler's other clients."""
     driver: Any = pooled.dbapi_connection
     session = drivers.sync_or_async_session(pooled.driver_connection, NO_BRANCH)
     is_alone = driver.autocommit and not session.is_in_transaction()
+    is_functions_checkout = "commit" in vars(pooled)  # see _check_out
+    if is_text and is_functions_checkout and not is_alone:
+        # The text may create or end a savepoint, so raftcoord's cannot enclose it.
+        _make_transaction_read_only(driver)
+        yield
+        return
     if is_alone:
         run_on_driver(driver, "BEGIN READ ONLY")
     else:
@@ -142,6 +146,14 @@ def _read_only_statement(pooled: PoolProxiedConnection) -> Iterator[None]:
         raise
     if not session.has_ended():
         run_on_driver(driver, "COMMIT" if is_alone else f"RELEASE {_SAVEPOINT}")
+
+
+def _make_transaction_read_only(driver: Any) -> None:
+    try:
+        run_on_driver(driver, "SET TRANSACTION READ ONLY")
+    except Exception as error:
+        if _FAILED_TRANSACTION_CODE not in find_codes(error):  # the statement may be the rollback to a savepoint
+            raise
 
 
 def _commit_unless_written(call: Call, pooled: Any) -> None:
@@ -227,8 +239,8 @@ class _ReadOnlySession:
 def _undo_writes(call: Call, pooled: PoolProxiedConnection) -> Iterator[None]:
     """Roll a statement back if the server has counted it as a write."""
     driver = pooled.dbapi_connection
-    before = run_on_driver(driver, _SAVEPOINT, _COUNT_WRITES)
+    before = run_on_driver(driver, _SAVEPOINT, COUNT_WRITES)
     yield
-    if run_on_driver(driver, _COUNT_WRITES) != before:
+    if run_on_driver(driver, COUNT_WRITES) != before:
         run_on_driver(driver, f"ROLLBACK TO {_SAVEPOINT}")
         call.refuse()

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import threading
+import itertools
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import flask
 import pytest
 import sqlalchemy as sa
+from opentelemetry import trace
 from sqlalchemy import event, orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
@@ -196,6 +199,26 @@ def test_outside_transaction_can_choose_its_isolation_level(shop: Shop) -> None:
 
 
 @on_all
+def test_outside_connection_can_use_savepoints_in_sql(shop: Shop) -> None:
+    def read(session: Any) -> None:
+        with shop.engine.connect() as connection:
+            connection.exec_driver_sql("SAVEPOINT a")
+            with suppress(sa.exc.DBAPIError):
+                connection.exec_driver_sql("SELECT * FROM missing")
+            connection.exec_driver_sql("ROLLBACK TO SAVEPOINT a")
+            connection.execute(sa.select(SALES)).all()
+            connection.execute(sa.text("RELEASE SAVEPOINT a"))
+            if writes:
+                connection.exec_driver_sql("INSERT INTO sales VALUES (2)")
+
+    writes = False
+    assert shop.order(read) == Vote.yes()
+    writes = True
+    assert "use a second engine" in shop.order(read).reason
+    shop.check_application_can_write()
+
+
+@on_all
 @pytest.mark.parametrize("is_in_transaction", [False, True])
 def test_earlier_checkout_is_read_only_during_the_call(shop: Shop, is_in_transaction: bool) -> None:
     connection = shop.stack.run(shop.engine.connect)
@@ -331,6 +354,41 @@ def test_second_session_must_end_its_writes(shop: Shop, ending: str, expected: l
     assert shop.list_sales() == expected
 
 
+@on_all
+def test_second_session_must_end_a_write_that_returns_rows(shop: Shop) -> None:
+    def order(sql: str, ending: str) -> Any:
+        def reserve(session: Any) -> None:
+            sell(session, next(numbers))
+            with orm.Session(session.connection()) as second:
+                result = second.execute(sa.text(sql))
+                if ending != "ignore the rows":
+                    result.all()
+                    getattr(second, ending)()
+
+        return shop.order(reserve)
+
+    if not shop.engine.dialect.insert_returning:
+        pytest.skip("MySQL has no RETURNING")
+    numbers = itertools.count(1)
+    insert = "INSERT INTO sales VALUES (9) RETURNING id"
+    assert "closed with uncommitted writes" in order(insert, "close").reason
+    assert "closed with uncommitted writes" in order(insert, "ignore the rows").reason
+    assert order("SELECT * FROM sales", "close") == Vote.yes()
+    assert order(insert, "rollback") == Vote.yes()
+    assert order(insert, "commit") == Vote.yes()
+    assert shop.list_sales() == [3, 4, 5, 9]
+
+
+@on(*QUICK[:2])
+def test_second_session_cannot_drop_a_write_inside_a_query(shop: Shop) -> None:
+    def reserve(session: Any) -> None:
+        sold = SALES.insert().values(id=1).returning(SALES.c.id).cte()
+        with orm.Session(session.connection()) as second:
+            second.scalar(sa.select(sold))
+
+    assert "closed with uncommitted writes" in shop.order(reserve).reason
+
+
 @on_each_stack
 def test_sessions_can_close_if_no_write_is_lost_unexpectedly(shop: Shop) -> None:
     def reserve(session: Any) -> None:
@@ -340,7 +398,8 @@ def test_sessions_can_close_if_no_write_is_lost_unexpectedly(shop: Shop) -> None
         session.close()
         sell(session, 3)
         with orm.Session(session.connection()) as second:
-            second.execute(COUNT)
+            result = second.execute(COUNT)
+        assert result.scalar() == 1
         with suppress(sa.exc.IntegrityError), orm.Session(session.connection()) as second:
             sell(second, 3)
             second.commit()
@@ -377,25 +436,96 @@ def listen(shop: Shop, name: str, make_sql: Callable[[], str]) -> None:
 
 @on_each_stack
 @pytest.mark.parametrize("name", ["checkout", "engine_connect", "begin"])
-@pytest.mark.parametrize("holder", ["context", "thread"])
-def test_function_is_refused_if_a_listener_misses_its_tenant(shop: Shop, name: str, holder: str) -> None:
-    variable = contextvars.ContextVar("tenant", default="")
-    local = threading.local()
-    set_tenant = variable.set if holder == "context" else lambda tenant: setattr(local, "tenant", tenant)
-    get_tenant = variable.get if holder == "context" else lambda: getattr(local, "tenant", "")
-    listen(shop, name, lambda: f"SELECT '{uuid.uuid4()}'")
-    listen(shop, name, lambda: get_tenant() and f"SELECT '{get_tenant()}'")
+def test_function_is_refused_if_a_listener_misses_its_tenant(shop: Shop, name: str) -> None:
+    tenant = contextvars.ContextVar("tenant", default="")
+    listen(shop, name, lambda: tenant.get() and f"SELECT '{tenant.get()}'")
 
     def reserve(session: Any) -> None:
         sell(session, 1)
         session.commit()
-        set_tenant("acme")
+        tenant.set("acme")
         with suppress(Exception):
             sell(session, 2)
-        set_tenant("")
+        tenant.set("")
 
     assert "after_begin" in shop.order(reserve).reason
     assert shop.list_sales() == []
+
+
+@on(SQLITE[0])
+@pytest.mark.parametrize("style", ["reads first", "tests for NULL", "random id", "info"])
+def test_tenant_is_detected_however_the_listener_selects_it(shop: Shop, style: str) -> None:
+    tenant = contextvars.ContextVar("tenant", default="public")
+
+    def select_tenant(connection: sa.Connection) -> None:
+        if style == "reads first":
+            (current,) = connection.exec_driver_sql("SELECT 'public'").one()
+            if current != tenant.get():
+                connection.exec_driver_sql(f"SELECT '{tenant.get()}'").close()
+        elif style == "tests for NULL":
+            if connection.scalar(sa.text("SELECT NULL")) is None:
+                connection.exec_driver_sql(f"SELECT '{tenant.get()}'").close()
+        elif style == "random id":
+            connection.exec_driver_sql(f"SELECT '{tenant.get()}', '{uuid.uuid4()}'").close()
+        else:
+            connection.info.update(id=uuid.uuid4(), tenant=tenant.get())
+
+    def reserve(session: Any) -> None:
+        tenant.set("acme")
+        sell(session, 1)
+
+    event.listen(shop.engine, "begin", select_tenant)
+    assert "after_begin" in shop.order(reserve).reason
+    assert shop.list_sales() == []
+
+
+@on("flask sqlite pysqlite")
+def test_tenant_in_flasks_g_is_detected(shop: Shop) -> None:
+    def reserve(session: Any) -> None:
+        flask.g.tenant = "acme"
+        sell(session, 1)
+
+    listen(shop, "begin", lambda: f"SELECT '{flask.g.get('tenant') if flask.g else None}'")
+    assert "after_begin" in shop.order(reserve).reason
+
+
+@on_each_stack
+@pytest.mark.parametrize("name", ["checkout", "engine_connect", "begin"])
+def test_listener_is_not_called_again_without_a_tenant(shop: Shop, name: str) -> None:
+    calls = []
+
+    def make_sql() -> str:
+        calls.append(trace.get_current_span().get_span_context().trace_id)
+        return f"SELECT {calls[-1]}, '{uuid.uuid4()}'"
+
+    def reserve(session: Any) -> None:
+        with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 7, is_remote=False))):
+            before = len(calls)
+            sell(session, int(Decimal(1) + 1))
+            session.commit()
+            sell(session, 3)
+            assert len(calls) == before > 0
+
+    listen(shop, name, make_sql)
+    assert shop.order(reserve) == Vote.yes()
+
+
+@on(SQLITE[0])
+def test_listeners_can_use_the_clock_next_to_an_unrelated_variable(shop: Shop) -> None:
+    logging_context = contextvars.ContextVar("logging_context", default="")
+    ticks = itertools.count()
+    seconds = [0]
+    event.listen(shop.engine, "checkout", lambda _, record, __: setattr(record, "checked_out_at", next(ticks) // 2))
+    event.listen(shop.engine, "engine_connect", lambda connection: connection.info.update(at=next(ticks) * 0.5))
+    event.listen(shop.engine, "engine_connect", lambda connection: connection.scalar(sa.select(1)))
+    listen(shop, "begin", lambda: f"SELECT {seconds[0]}")
+
+    def reserve(session: Any) -> None:
+        seconds[0] += 1
+        logging_context.set("reserve")
+        sell(session, 1)
+
+    assert shop.order(reserve) == Vote.yes()
 
 
 @on_each_stack
@@ -408,7 +538,7 @@ def test_independent_listener_sends_its_statement_once(shop: Shop, name: str) ->
     event.listen(shop.engine, "connect", lambda driver, _: driver.create_function("mark", 0, lambda: sent.append(None)))
     event.listen(shop.engine, "checkout", lambda *_: checkouts.append(1))
     event.listen(shop.engine, "checkin", lambda *_: checkouts.append(-1))
-    listen(shop, name, lambda: f"SELECT mark(), '{uuid.uuid4()}'")
+    listen(shop, name, lambda: "SELECT mark()")
 
     def reserve(session: Any) -> None:
         before = len(sent)
