@@ -27,7 +27,7 @@ from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.stalled_commits import StalledCommits
 from raftcoord.errors import StorageError
-from raftcoord.participants.connections import STATEMENT_TIMEOUT_S
+from raftcoord.participants.connections import STATEMENT_TIMEOUT_S, DatabaseNotReady
 from raftcoord.participants.records import Records
 from raftcoord.types import TxId
 
@@ -53,10 +53,6 @@ class WrongDatabase(StorageError):
     """The database does not have the participant's state. ``identity`` is that of the state that it has, or ""."""
 
     identity = ""
-
-
-class DatabaseNotReady(Exception):
-    """The database is behind, or cannot commit. The request is retried, as it is after a lock timeout."""
 
 
 class _LastCommit(NamedTuple):

@@ -28,11 +28,9 @@ from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants import votes
-from raftcoord.participants.connection_check import (
-    DatabaseNotReady,
-)
 from raftcoord.participants.connections import (
     CommitUnconfirmed,
+    DatabaseNotReady,
     IsolationChanged,
     LockRefused,
     OtherInstanceBusy,

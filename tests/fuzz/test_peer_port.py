@@ -19,10 +19,12 @@ from hypothesis import strategies as st
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
+from raftcoord._internal.releases import RELEASE
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus import engine
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import DiskExecutor
+from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.codes import RpcError
@@ -48,6 +50,7 @@ def hello_of(node: str) -> dict[str, Any]:
         "nodes": ["n1", "n2", "n3"],
         "addresses": ["127.0.0.1:9", "127.0.0.1:19"],
         "members": None,
+        "release": [RELEASE, OLDEST, NEWEST, 0],
     }
 
 

@@ -149,7 +149,8 @@ def compute_hashes(directory: str, name: str) -> dict[str, str]:
 
 
 def test_hashes_are_equal_in_two_processes(in_new_process: NewProcess, tmp_path: Path) -> None:
-    assert in_new_process(compute_hashes, str(tmp_path), "eu") == compute_hashes(str(tmp_path), "eu")
+    first, second = (in_new_process(compute_hashes, str(tmp_path), "eu") for _ in range(2))
+    assert first == second
 
 
 @pytest.mark.parametrize("kind", OBJECTS)

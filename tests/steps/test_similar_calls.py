@@ -188,13 +188,15 @@ def test_renamed_field_is_reported_and_added_field_is_not(define: Factory, names
 
 
 @pytest.mark.parametrize(("default", "given"), [("EUR", "JPY"), (30, 0), (True, False), (None, 0)])
-def test_job_waits_for_a_removed_field_unless_it_had_its_default(define: Factory, default: Any, given: Any) -> None:
+def test_job_waits_for_a_removed_field_unless_its_default_was_empty(define: Factory, default: Any, given: Any) -> None:
     payout = define(make_dataclass, "Payout", [("cents", int), ("option", Any, default)])
     with_default, with_value = dump(payout(950)), dump(payout(950, given))
     define(make_dataclass, "Payout", [("cents", int)])
-    assert values.load(with_default, is_for_job=True).cents == 950
-    with pytest.raises(DoesNotFit, match="Payout has no field 'option'"):
-        values.load(with_value, is_for_job=True)
+    if not default:
+        assert values.load(with_default, is_for_job=True).cents == 950
+    for stored in [with_value, with_default] if default else [with_value]:
+        with pytest.raises(DoesNotFit, match="Payout has no field 'option'"):
+            values.load(stored, is_for_job=True)
 
 
 def test_job_without_its_defaults_waits_for_any_removed_field(define: Factory) -> None:

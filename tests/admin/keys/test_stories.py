@@ -142,9 +142,8 @@ class StoryParticipant:
 
 def check(story: Story) -> KeyState:
     registered = [SimpleNamespace(name=name, identity="ab", before="") for name in NAMES]
-    client: Any = SimpleNamespace(
-        participants=lambda: registered, cluster_id=str, status=story.read_ledger, show=lambda txid: None
-    )
+    admin = SimpleNamespace(participants=lambda: registered, show=lambda txid: None)
+    client: Any = SimpleNamespace(admin=admin, cluster_id=str, status=story.read_ledger)
     with mock.patch.object(evidence, "open_participant", lambda name, *_: StoryParticipant(story, name)):
         reader = evidence.KeyReader(client, dict.fromkeys(NAMES, ""))
     checked = KeyCheck(reader, {story.key: NAMES}, lambda items, label: items)

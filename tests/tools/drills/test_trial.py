@@ -35,6 +35,7 @@ class FakeCluster:
         self.plan = SimpleNamespace(seed=1, accounts=SOURCE.opening_balances())
         self.rng = random.Random(0)
         self.clients: list[Any] = [self]
+        self.admin = self
         self.balances = {bank: dict(accounts) for bank, accounts in SOURCE.opening_balances().items()}
         self.rows: dict[TxId, LedgerRow] = {}
         self.finished: dict[TxId, State] = {}
