@@ -122,8 +122,14 @@ class _Savepoint(NestedTransaction):
         self._is_inner = connection.in_nested_transaction()
         self._is_postgresql = connection.dialect.name == "postgresql"
         self._first_count: object = None
+        parent = connection.get_nested_transaction()
         super().__init__(connection)
         self._before = connection.writes
+        self._unchanged_parent = parent if isinstance(parent, _Savepoint) and parent._is_unchanged() else None
+
+    def _is_unchanged(self) -> bool:
+        """Return whether this savepoint is watched by a counter, which shows no write so far."""
+        return self._first_count is not None and self._count_writes() == self._first_count
 
     def watch_statement(self) -> bool:
         """Return whether ``close`` may need the database's count of writes. Call this before each statement."""
@@ -143,6 +149,9 @@ class _Savepoint(NestedTransaction):
         if self.is_active:
             self.connection.writes = self._before
         super().rollback()
+        if self._unchanged_parent is not None:  # the counters include the writes that were just rolled back
+            self._unchanged_parent._first_count = self._count_writes()
+            self._unchanged_parent = None
 
     def close(self) -> None:
         if not self.is_active:

@@ -12,13 +12,16 @@ current ones. The function is refused unless that shows that the change does not
 from __future__ import annotations
 
 import decimal
+import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
+from types import FunctionType
 from typing import Any, Final, NoReturn
+from uuid import UUID
 
 from sqlalchemy import ClauseElement, Dialect, Engine
 
@@ -119,6 +122,9 @@ def _describe(value: Any) -> object:
         return _describe(list(value.items()))
     if isinstance(value, list | tuple):
         return [_describe(each) for each in value]
+    if type(value) is FunctionType:  # for example, an SQL function that returns the tenant
+        bound = [*inspect.getclosurevars(value).nonlocals.values(), *(value.__defaults__ or ())]
+        return value.__qualname__, [each for each in bound if isinstance(each, str | int | bytes | UUID)]
     has_address = callable(value) or repr(value) == object.__repr__(value)
     return type(value).__name__ if has_address else repr(value)
 

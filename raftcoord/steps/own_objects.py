@@ -12,9 +12,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, Final
 
 from raftcoord.values.subclasses import get_attributes
+
+ALWAYS_USED: Final = ("<cluster>", "<store>")
+"""The parts of an identity that count as used, whatever the function's code names. A deploy does not change them."""
 
 
 def is_own(value: Any) -> bool:

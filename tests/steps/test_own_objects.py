@@ -158,6 +158,16 @@ def test_objects_for_two_accounts_have_different_hashes(kind: str) -> None:
     assert compute_hash(OBJECTS[kind]("eu")) != compute_hash(OBJECTS[kind]("us"))
 
 
+@pytest.mark.parametrize("kind", ["client", "participant of another database"])
+def test_job_waits_if_the_only_definition_has_another_cluster_or_store(kind: str) -> None:
+    first, second = OBJECTS[kind]("eu"), OBJECTS[kind]("us")
+    with closing(first), closing(second):
+        source = define(None, first)._source
+        TASKS.pop("notify")
+        define(None, second)
+    assert "had captured other values" in TASKS.explain_unrunnable("notify", source, None, None)
+
+
 def test_two_transactions_have_different_hashes() -> None:
     with make_client("shop") as client:
         assert compute_hash(client.transaction()) != compute_hash(client.transaction())

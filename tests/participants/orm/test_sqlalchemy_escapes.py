@@ -403,6 +403,11 @@ def test_sessions_can_close_if_no_write_is_lost_unexpectedly(shop: Shop) -> None
         with suppress(sa.exc.IntegrityError), orm.Session(session.connection()) as second:
             sell(second, 3)
             second.commit()
+        with orm.Session(session.connection()) as second:
+            second.execute(COUNT).all()
+            savepoint = second.begin_nested()
+            sell(second, 4)
+            savepoint.rollback()
 
     assert shop.order(reserve) == Vote.yes()
     assert shop.list_sales() == [3]
@@ -453,7 +458,7 @@ def test_function_is_refused_if_a_listener_misses_its_tenant(shop: Shop, name: s
 
 
 @on(SQLITE[0])
-@pytest.mark.parametrize("style", ["reads first", "tests for NULL", "random id", "info"])
+@pytest.mark.parametrize("style", ["reads first", "tests for NULL", "random id", "function", "info"])
 def test_tenant_is_detected_however_the_listener_selects_it(shop: Shop, style: str) -> None:
     tenant = contextvars.ContextVar("tenant", default="public")
 
@@ -467,6 +472,9 @@ def test_tenant_is_detected_however_the_listener_selects_it(shop: Shop, style: s
                 connection.exec_driver_sql(f"SELECT '{tenant.get()}'").close()
         elif style == "random id":
             connection.exec_driver_sql(f"SELECT '{tenant.get()}', '{uuid.uuid4()}'").close()
+        elif style == "function":
+            selected = tenant.get()
+            connection.connection.create_function("tenant", 0, lambda: selected)
         else:
             connection.info.update(id=uuid.uuid4(), tenant=tenant.get())
 
