@@ -188,7 +188,7 @@ def _make_reader(kind: Any, where: str, build: _Build) -> Reader:
     if origin is typing.Literal:
         return _make_literal_reader(arguments)
     if origin in (typing.Union, types.UnionType):
-        return _make_union_reader([_make_reader(each, where, build) for each in arguments])
+        return _make_union_reader([(each, _make_reader(each, where, build)) for each in arguments])
     if origin is list:
         return _make_list_reader(_make_reader(arguments[0], where, build))
     if origin is tuple and arguments:
@@ -287,15 +287,38 @@ def _make_tuple_reader(items: list[Reader], has_any_length: bool) -> Reader:
     return read
 
 
-def _make_union_reader(readers: list[Reader]) -> Reader:
+def _has_payload_class(kind: Any) -> bool:
+    if arguments := typing.get_args(kind):
+        return any(map(_has_payload_class, arguments))
+    return isinstance(kind, type) and (dataclasses.is_dataclass(kind) or is_model(kind) or is_struct(kind))
+
+
+def _make_union_reader(members: list[tuple[Any, Reader]]) -> Reader:
+    """Return a reader that uses the first member that accepts the value with all its fields.
+
+    After a class has ignored a field, only other classes are tried: a dict would hide a misspelled name.
+    """
+
     def read(value: Payload, where: str) -> Any:
         reasons = []
-        for each in readers:
+        partial_matches: list[tuple[Any, list[Any]]] = []
+        for kind, read_member in members:
+            if partial_matches and not _has_payload_class(kind):
+                continue
             try:
-                return ignored_keys.run_attempt(each, value, where)
+                with ignored_keys.collect() as ignored:
+                    made = read_member(value, where)
             except VoteNo as refused:
                 reasons.append(str(refused))
-        raise VoteNo("; or ".join(reasons))
+                continue
+            if not ignored:
+                return made
+            partial_matches.append((made, ignored))
+        if not partial_matches:
+            raise VoteNo("; or ".join(reasons))
+        made, ignored = partial_matches[0]
+        ignored_keys.record(ignored)
+        return made
 
     return read
 

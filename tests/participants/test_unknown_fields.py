@@ -222,6 +222,22 @@ def test_union_in_a_dataclass_does_not_skip_a_member_that_ignores_a_field(line: 
     assert read({"lines": {"quantity": "many"}}).lines == {"quantity": "many"}
 
 
+class NotedStruct(LineStruct):
+    note: str = ""
+
+
+@pytest.mark.parametrize(("plain", "noted"), [(LineModel, NotedLine), (LineStruct, NotedStruct)])
+def test_union_in_a_dataclass_gives_the_class_that_has_every_field(plain: Any, noted: Any) -> None:
+    read = make_payload_reader(make_dataclass(plain | dict[str, Any] | noted))
+    assert type(read({"lines": {"quantity": 3}}).lines) is plain
+    assert read({"lines": {"quantity": 3, "note": "x"}}).lines == noted(quantity=3, note="x")
+    with pytest.raises(VoteNo, match="colour"):
+        read({"lines": {"quantity": 3, "colour": "red"}})
+
+    read = make_payload_reader(make_dataclass(list[plain] | list[noted]))
+    assert read({"lines": [{"quantity": 3, "note": "x"}]}).lines == [noted(quantity=3, note="x")]
+
+
 @pytest.mark.parametrize("make", [make_model, make_dataclass])
 def test_rejected_member_of_a_union_does_not_cause_a_no_vote(make: Any) -> None:
     plain = dataclasses.make_dataclass("Plain", [("line", LineModel), ("kind", Literal["plain"])])
