@@ -64,7 +64,7 @@ class OwnVotes:
         return int((now - vote.at) * 1000) if vote.is_certain else UNCERTAIN_AGE
 
     def take_unannounced(self, before: float) -> list[TxId]:
-        """Return the certain votes from before the given time that no earlier call has returned."""
+        """Return the certain votes that were cast by the given time. Each is returned only once."""
         txids = []
         for txid, vote in self._votes.items():
             if vote.is_certain and not vote.is_announced and vote.at <= before:

@@ -1,8 +1,8 @@
 """The path of a request through a participant's SQL database, from BEGIN to COMMIT.
 
 A request writes its branch's row, calls the user's function in a savepoint, and commits both. Several requests can
-share the transaction. A request that is alone first tries its write, which is sent with BEGIN, and reads the row only
-if that write finds an unexpected state. The requests of a group read their rows first, with one query.
+share the transaction. A single request first tries its write, which is sent with BEGIN, and reads the row only if
+that write finds an unexpected state. The requests of a group read their rows first, with one query.
 
 Unless the class declares that it locks its rows, the transaction first takes the lock of the participant's instances
 (databases/instance_lock.py).

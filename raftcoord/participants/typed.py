@@ -288,6 +288,7 @@ def _make_tuple_reader(items: list[Reader], has_any_length: bool) -> Reader:
 
 
 def _has_payload_class(kind: Any) -> bool:
+    """Return whether an annotation names a dataclass, model or Struct, directly or inside a container."""
     if arguments := typing.get_args(kind):
         return any(map(_has_payload_class, arguments))
     return isinstance(kind, type) and (dataclasses.is_dataclass(kind) or is_model(kind) or is_struct(kind))
