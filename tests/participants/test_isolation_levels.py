@@ -107,9 +107,12 @@ def test_default_of_server_applies(own_mariadb: DatabaseServer, monkeypatch: pyt
     url = create_tables(own_mariadb.create_database(new_database()))
     monkeypatch.setattr(Probe, "url", url)
     rows(url, "SET GLOBAL TRANSACTION ISOLATION LEVEL SERIALIZABLE")
-    assert find_level(Probe("probe", url)) == "SERIALIZABLE"
-    lower = SET_LEVEL.format("READ COMMITTED")
-    assert find_level(Probe("probe", url, configure=lambda db: run(db, lower))) == "READ COMMITTED"
+    try:
+        assert find_level(Probe("probe", url)) == "SERIALIZABLE"
+        lower = SET_LEVEL.format("READ COMMITTED")
+        assert find_level(Probe("probe", url, configure=lambda db: run(db, lower))) == "READ COMMITTED"
+    finally:
+        rows(url, "SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 
 
 @pytest.mark.parametrize("level", LEVELS)
