@@ -182,6 +182,11 @@ def payload_mismatch_reason(txid: TxId) -> str:
     return f"transaction {txid} is already prepared here with another payload: use a new txid for another payload"
 
 
+def accept_loss_command(name: str) -> str:
+    """Return the command that lets participant ``name`` vote again after its store has lost commits."""
+    return f"raftcoord txn acknowledge --all --of {name} --as YOUR-NAME"
+
+
 def not_prepared_message(state: BranchState, txid: TxId) -> str:
     """Return the NotPrepared message for a branch that cannot commit and needs an operator's attention."""
     return (

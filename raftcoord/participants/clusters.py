@@ -22,6 +22,7 @@ from typing import Final, Self
 from raftcoord._internal.env import wall_ms
 from raftcoord.core.participant import COPY_ADVICE
 from raftcoord.errors import ConfigError, check
+from raftcoord.participants.history import StoreHistory
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
 from raftcoord.types import Payload, TxId, Vote
 
@@ -182,8 +183,18 @@ class ClusterPart(Participant):
         """Return the reason why the shared state is unavailable, or ""."""
         return self._whole.state_trouble()
 
-    def _count_losses(self) -> int:
-        return self._whole._count_losses()
+    def _get_history(self) -> StoreHistory | None:
+        if self._part is None:
+            return None
+        with self._whole.using(self._part) as whole:
+            return whole._get_history()
+
+    def _verify_history(self) -> None:
+        with self._whole.using(self._require_part()) as whole:
+            whole._verify_history()
+
+    def _describe_durability_risk(self) -> str:
+        return self._whole._describe_durability_risk()
 
     def _count_invalid_payloads(self) -> int:
         return self._whole._count_invalid_payloads()

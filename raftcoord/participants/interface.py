@@ -55,6 +55,7 @@ from raftcoord.core.participant import FAILING_OUTCOME_ADVICE, ParticipantFailed
 from raftcoord.databases.error_descriptions import describe_error, mark_quoted
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
+from raftcoord.participants.history import StoreHistory
 from raftcoord.participants.outages import StoreUnavailable, describe, is_outage
 from raftcoord.types import Payload, TxId, Vote
 
@@ -225,9 +226,19 @@ class Participant(abc.ABC):
         """The log for failed commits and aborts, which are retried without a limit."""
         return RateLimitedLogger(_log, lambda: monotonic() / _TRACEBACK_INTERVAL_S)
 
-    def _count_losses(self) -> int:
-        """Return how often this instance has found that its store has lost commits."""
-        return 0
+    def _get_history(self) -> StoreHistory | None:
+        """Return what the store must contain, or None if the participant cannot detect lost commits."""
+        return None
+
+    def _verify_history(self) -> None:  # noqa: B027 - only participants with a history need it
+        """Call ``StoreHistory.verify`` with the store's current state. Raises the errors of ``prepared``."""
+
+    def _describe_durability_risk(self) -> str:
+        """Return why the store's settings forbid new votes, with the remedy, or "".
+
+        This is the result of the last check. Any thread can call it, and it must not block.
+        """
+        return ""
 
     def _count_invalid_payloads(self) -> int:
         """Return how many payloads this instance has refused because they do not fit its ``payload`` class."""

@@ -195,7 +195,7 @@ def test_lost_commit_is_reported_once(site: Site, lost: str, caplog: pytest.LogC
     (error,) = list_errors(caplog)
     assert str(txid) in error
     assert "`raftcoord doctor --audit --participant journal=URL`" in error
-    assert site.journal._count_losses() == 1
+    assert site.journal._sessions.check.losses == 1
     site.journal.commit(site.prepare())
 
 
