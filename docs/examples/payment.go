@@ -21,6 +21,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 )
@@ -184,7 +185,7 @@ func join(given map[string]string) any {
 	return maps.Clone(joined) // it is written after the lock is released
 }
 
-func prepared() any {
+func prepared() object {
 	txids := []string{}
 	for txid, b := range branches {
 		if b.state == "prepared" {
@@ -192,6 +193,18 @@ func prepared() any {
 		}
 	}
 	return object{"identity": joined["identity"], "prepared": txids}
+}
+
+// has checks an item of Raftcoord-Expect. One is missing if the log was emptied, replaced or restored.
+func has(item string) bool {
+	switch kind, value, _ := strings.Cut(item, ":"); kind {
+	case "identity":
+		return joined["identity"] == value
+	case "committed":
+		return branches[value].state == "committed"
+	default:
+		return branches[value].state != ""
+	}
 }
 
 func report() any {
@@ -226,8 +239,22 @@ func answer(r *http.Request, body []byte) (int, any) {
 	if !isSigned(r, body) {
 		return http.StatusUnauthorized, object{"error": "the signature is wrong, or too old"}
 	}
+	expected := strings.Fields(r.Header.Get("Raftcoord-Expect"))
+	var missing []string
+	for _, item := range expected {
+		if !has(item) {
+			missing = append(missing, item)
+		}
+	}
+	if len(missing) > 0 {
+		return http.StatusPreconditionFailed, object{"missing": missing}
+	}
+	checked := func(response object) object {
+		response["checked"] = len(expected) > 0
+		return response
+	}
 	if route == "GET /tcc/prepared" {
-		return http.StatusOK, prepared()
+		return http.StatusOK, checked(prepared())
 	}
 	var asked request
 	var given map[string]string
@@ -236,11 +263,11 @@ func answer(r *http.Request, body []byte) (int, any) {
 	}
 	switch route {
 	case "POST /tcc/prepare":
-		return http.StatusOK, prepare(asked)
+		return http.StatusOK, checked(prepare(asked))
 	case "POST /tcc/commit":
-		return http.StatusOK, end(asked.Txid, "committed")
+		return http.StatusOK, checked(end(asked.Txid, "committed"))
 	case "POST /tcc/abort":
-		return http.StatusOK, end(asked.Txid, "aborted")
+		return http.StatusOK, checked(end(asked.Txid, "aborted"))
 	case "POST /tcc/join":
 		if json.Unmarshal(body, &given) == nil {
 			return http.StatusOK, join(given)

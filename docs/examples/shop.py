@@ -33,6 +33,10 @@ class No(Exception):
     """The vote, and its reason."""
 
 
+class Missing(Exception):
+    """The items of Raftcoord-Expect that this database lacks."""
+
+
 class Order:
     """{"number": 17, "customer": "alice"}"""
 
@@ -99,13 +103,26 @@ class Branches:
             "",
         )
 
-    def prepare(self, txid, payload):
+    def check(self, expected):
+        """Raise Missing if this database was emptied, replaced or restored. Call it in the request's transaction."""
+        missing = [item for item in expected if not self.has(*item.split(":"))]
+        if missing:
+            raise Missing(*missing)
+
+    def has(self, kind, value):
+        if kind == "identity":
+            return self.db.execute("SELECT value FROM joined WHERE name = 'identity'").fetchone() == (value,)
+        state, _ = self.find(value)
+        return state == "committed" if kind == "committed" else state != "unknown"
+
+    def prepare(self, txid, payload, expected=()):
         fields = self.work.fields
         if not isinstance(payload, dict) or {name: type(value) for name, value in payload.items()} != fields:
             return {"vote": "no", "reason": f"write {type(self.work).__doc__}"}
         text = json.dumps(payload, sort_keys=True)
         try:
             with self:
+                self.check(expected)
                 state, before = self.find(txid)
                 if state == "unknown":
                     self.work.reserve(self.db, **payload)
@@ -116,8 +133,9 @@ class Branches:
             return {"vote": "no", "reason": str(no)}
         return {"vote": "yes"}
 
-    def end(self, txid, outcome, work):
+    def end(self, txid, outcome, work, expected=()):
         with self:
+            self.check(expected)
             state, payload = self.find(txid)
             if state == "prepared":
                 work(self.db, **json.loads(payload))
@@ -133,8 +151,9 @@ class Branches:
             self.db.executemany("INSERT OR IGNORE INTO joined VALUES (?, ?)", given.items())
             return dict(self.db.execute("SELECT name, value FROM joined"))
 
-    def prepared(self):
+    def prepared(self, expected=()):
         with self:
+            self.check(expected)
             txids = [txid for (txid,) in self.db.execute("SELECT txid FROM branches WHERE state = 'prepared'")]
             (identity,) = self.db.execute("SELECT value FROM joined WHERE name = 'identity'").fetchone()
             return {"identity": identity, "prepared": txids}
@@ -154,26 +173,36 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/report":
             self.answer(200, self.branches.report())
-        elif self.is_signed(b"") and self.path == "/tcc/prepared":
-            self.answer(200, self.branches.prepared())
+        elif self.is_signed(b""):
+            self.serve({})
 
     def do_POST(self):
         body = self.rfile.read(int(self.headers["Content-Length"] or 0))
-        if not self.is_signed(body):
-            return
-        asked, branches = json.loads(body), self.branches
-        txid = asked.get("txid")
-        match self.path:
-            case "/tcc/prepare":
-                self.answer(200, {"txid": txid, **branches.prepare(txid, asked["payload"])})
-            case "/tcc/commit":
-                self.answer(200, {"txid": txid, **branches.end(txid, "committed", branches.work.confirm)})
-            case "/tcc/abort":
-                self.answer(200, {"txid": txid, **branches.end(txid, "aborted", branches.work.cancel)})
-            case "/tcc/join":
-                self.answer(200, branches.join(asked))
-            case _:
-                self.answer(404, {"error": "there is no such path"})
+        if self.is_signed(body):
+            self.serve(json.loads(body))
+
+    def serve(self, asked):
+        branches, txid = self.branches, asked.get("txid")
+        expected = self.headers.get("Raftcoord-Expect", "").split()
+        try:
+            match self.command, self.path:
+                case "POST", "/tcc/prepare":
+                    answer = {"txid": txid, **branches.prepare(txid, asked["payload"], expected)}
+                case "POST", "/tcc/commit":
+                    answer = {"txid": txid, **branches.end(txid, "committed", branches.work.confirm, expected)}
+                case "POST", "/tcc/abort":
+                    answer = {"txid": txid, **branches.end(txid, "aborted", branches.work.cancel, expected)}
+                case "POST", "/tcc/join":
+                    answer = branches.join(asked)
+                case "GET", "/tcc/prepared":
+                    answer = branches.prepared(expected)
+                case _:
+                    self.answer(404, {"error": "there is no such path"})
+                    return
+        except Missing as missing:
+            self.answer(412, {"missing": missing.args})
+        else:
+            self.answer(200, {**answer, "checked": True} if expected else answer)
 
     def is_signed(self, body):
         sent_at = self.headers.get("Raftcoord-Time", "0")

@@ -93,6 +93,13 @@ function join(given) {
   return joined;
 }
 
+// An item of Raftcoord-Expect. One is missing if the log was emptied, replaced or restored.
+function has(item) {
+  const [kind, value] = item.split(":");
+  if (kind === "identity") return joined.identity === value;
+  return kind === "committed" ? branches.get(value)?.state === "committed" : branches.has(value);
+}
+
 const routes = {
   "POST /tcc/prepare": ({ txid, payload }) => ({ txid, ...prepare(txid, payload) }),
   "POST /tcc/commit": ({ txid }) => ({ txid, ...end(txid, "committed") }),
@@ -142,7 +149,10 @@ createServer(async (request, response) => {
     answer(404, { error: "there is no such path" });
   } else {
     const fields = parseObject(body);
-    if (fields) answer(200, route(fields));
-    else answer(400, { error: "the body must be a JSON object" });
+    const expected = request.headers["raftcoord-expect"]?.split(" ");
+    const missing = expected?.filter((item) => !has(item));
+    if (!fields) answer(400, { error: "the body must be a JSON object" });
+    else if (missing?.length) answer(412, { missing });
+    else answer(200, { ...route(fields), ...(expected && { checked: true }) });
   }
 }).listen(Number(port), "127.0.0.1");

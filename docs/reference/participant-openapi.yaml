@@ -3,8 +3,8 @@ info:
   title: A participant of raftcoord over HTTP
   version: "1"
   description: >
-    The rules are in docs/reference/http-participants.md. `raftcoord participant check` judges a service. Every answer below has status 200;
-    any other status, and any other content, means that the request may or may not have been carried out, and it is sent again.
+    The rules are in docs/reference/http-participants.md. `raftcoord participant check` judges a service. Any status or content that is not
+    listed below means that the request may or may not have been carried out, and it is sent again.
 paths:
   /prepare:
     post:
@@ -15,6 +15,10 @@ paths:
           in: header
           description: HMAC-SHA256 of "METHOD\nPATH\nTIME\n" and the body, in hex digits. Absent when there is no secret.
           schema: {type: string, pattern: "^[0-9a-f]{64}$"}
+        - name: Raftcoord-Expect
+          in: header
+          description: Items that the service should check, separated by spaces - identity:ID, known:TXID and committed:TXID. Absent from /join.
+          schema: {type: string}
       requestBody:
         required: true
         content:
@@ -42,6 +46,16 @@ paths:
                   code: {type: string, description: 'With "no", and optional. The reason for programs, such as sold-out.'}
                   retryable: {type: boolean, description: 'With "no", and optional. true if the same request may succeed later.'}
                   result: {description: With "yes", and optional. The later steps of a saga can be given it.}
+                  checked: {$ref: "#/components/schemas/Checked"}
+        "412": &missing
+          description: Nothing was changed, because these items of Raftcoord-Expect do not hold.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [missing]
+                properties:
+                  missing: {type: array, items: {type: string}}
   /commit:
     post:
       summary: The transaction is committed. Make the branch final, unless it is not prepared.
@@ -66,6 +80,8 @@ paths:
                 properties:
                   txid: {$ref: "#/components/schemas/Txid"}
                   state: {enum: [prepared, committed, aborted, unknown]}
+                  checked: {$ref: "#/components/schemas/Checked"}
+        "412": *missing
   /abort:
     post:
       summary: The transaction is aborted. Undo the branch, or note an unknown txid as aborted.
@@ -87,6 +103,8 @@ paths:
                 properties:
                   identity: {$ref: "#/components/schemas/Identity"}
                   prepared: {type: array, items: {$ref: "#/components/schemas/Txid"}}
+                  checked: {$ref: "#/components/schemas/Checked"}
+        "412": *missing
   /join:
     post:
       summary: Keep the first identity and the first cluster that are ever given, and answer with both.
@@ -109,4 +127,5 @@ paths:
 components:
   schemas:
     Txid: {type: string, pattern: "^[0-9a-f]{32}$", description: A UUIDv7 without hyphens.}
+    Checked: {type: boolean, description: true if the request has a Raftcoord-Expect header and all of its items hold.}
     Identity: {type: string, pattern: "^[0-9a-f]{32}$"}

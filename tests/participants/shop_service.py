@@ -26,6 +26,7 @@ class Server(ThreadingHTTPServer):
     """``hung_up`` is released for each connection that the server closes."""
 
     daemon_threads = True
+    request_queue_size = 128
 
     def __init__(self, handler: Any) -> None:
         super().__init__(("127.0.0.1", 0), handler)
@@ -39,21 +40,49 @@ class Server(ThreadingHTTPServer):
 class ShopService:
     """A service of the shop on a free port, with its state in ``path``.
 
-    ``idle_s``: when it closes an idle connection.
+    ``idle_s``: when it closes an idle connection. Unless ``is_checking``, it ignores the Raftcoord-Expect header.
+    ``requests`` has the path of each request.
     """
 
     def __init__(
-        self, path: Path, role: str = "stock", context: ssl.SSLContext | None = None, idle_s: float | None = None
+        self,
+        path: Path,
+        role: str = "stock",
+        context: ssl.SSLContext | None = None,
+        idle_s: float | None = None,
+        *,
+        is_checking: bool = True,
+        protocol: str = "HTTP/1.1",
     ) -> None:
-        self.branches = shop.Branches(shop.Order() if role == "order" else shop.Amounts(), path, shop.OPENED[role])
-        handler = type("Handler", (shop.Handler,), {"branches": self.branches, "timeout": idle_s})
-        self._server = Server(handler)
+        self.is_checking = is_checking
+        self.requests: list[str] = []
+        self._role = role
+        self.open(path)
+        service = self
+
+        class Handler(shop.Handler):  # type: ignore[misc]
+            timeout = idle_s
+            protocol_version = protocol
+
+            def serve(self, asked: Any) -> None:
+                service.requests.append(self.path)
+                self.branches = service.branches
+                if not service.is_checking:
+                    del self.headers["Raftcoord-Expect"]
+                super().serve(asked)
+
+        self._server = Server(Handler)
         self.hung_up = self._server.hung_up
         if context is not None:
             self._server.socket = context.wrap_socket(self._server.socket, server_side=True)
         self.url = f"http://127.0.0.1:{self._server.server_port}/tcc"
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.005,), daemon=True)
         self._thread.start()
+
+    def open(self, path: Path) -> None:
+        """Use the state in ``path`` from now on. The connections stay open, as they do behind a proxy."""
+        work = shop.Order() if self._role == "order" else shop.Amounts()
+        self.branches = shop.Branches(work, path, shop.OPENED[self._role])
 
     def stop(self) -> None:
         """End it like a crash: nothing is closed, and only the state on the disk is left."""

@@ -95,6 +95,10 @@ MISTAKES = {
         "state, before = self.find(txid)\n            time.sleep(0.1)\n            with self:\n",
     ),
     "the service votes no on an invalid payload and gives a reason": ('"reason": f"write', '"reason": "" and f"write'),
+    "the service refuses a request that expects other data": (
+        "self.check(expected)\n            state, payload",
+        "state, payload",
+    ),
     "the service survives kill -9 under load": ("sqlite3.connect(path,", 'sqlite3.connect(":memory:",'),
     "the service refuses requests without a valid signature": ("if SECRET and not (", "if not SECRET and not ("),
 }
@@ -108,7 +112,7 @@ def test_each_mistake_is_caught_by_its_check(claim: str, tmp_path: Path, monkeyp
     assert right in text
     if "concurrent" in claim:  # the state that was read is outdated when the new one is written
         text = text.replace(
-            "            with self:\n                state, before",
+            "            with self:\n                self.check(expected)\n                state, before",
             "            if True:\n                state, before",
         )
         text = text.replace(
@@ -139,6 +143,16 @@ def test_signature_check_uses_only_status_code(
         with ExitStack() as stack:
             stack.push(service)  # without __enter__, which waits for a valid answer
             assert [each.held for each in check_all(service)] == [held]
+
+
+def test_service_that_ignores_expectations_is_not_broken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (obligation,) = [each for each in OBLIGATIONS if "expects other data" in each.claim]
+    monkeypatch.setattr("raftcoord.participants.http.checks.OBLIGATIONS", (obligation,))
+    shop = ShopService(tmp_path / "stock.db", is_checking=False)
+    result = CliRunner().invoke(main, ["participant", "check", shop.url, "--payload", TEA])
+    shop.stop()
+    assert result.exit_code == 0
+    assert "ignores the Raftcoord-Expect header" in result.output
 
 
 def test_every_obligation_has_failing_example() -> None:

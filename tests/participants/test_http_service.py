@@ -20,7 +20,7 @@ import yaml
 import raftcoord.testing
 from raftcoord.errors import AbortCause, ConfigError, Unavailable
 from raftcoord.participants.conformance import ParticipantConformance
-from raftcoord.participants.http.participant import AnotherState, HttpParticipant
+from raftcoord.participants.http.participant import HttpParticipant
 from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Request, WrongCluster
 from raftcoord.rpc.http_service import (
     ANSWER_BYTES_MAX,
@@ -402,22 +402,6 @@ def test_service_of_another_cluster_is_not_told_to_discard_its_data(tmp_path: Pa
             participant.join("00000000000000bb")
         assert list(participant.prepared()) == [txid]
     participant.shop.stop()
-
-
-def test_participant_stops_if_service_loses_state(tmp_path: Path) -> None:
-    participant = Served(tmp_path / "stock.db")
-    identity = participant.identity()
-    assert participant.identity() == identity
-    txid = TxId.new()
-    assert participant.prepare(txid, TEA) == Vote.yes()
-    with participant.shop.branches:
-        participant.shop.branches.db.execute("UPDATE joined SET value = ?", ("b" * 32,))
-    with pytest.raises(AnotherState, match="Restore the service's original data"):
-        participant.prepared()
-    participant.shop.stop()
-    participant._service.close()
-    assert participant.prepared() == (txid,), "while the service is down, the cached list counts"
-    participant.close()
 
 
 def test_adapter_waits_for_service_and_logs_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -10,12 +10,25 @@ import contextlib
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from raftcoord.participants.http.protocol import ServiceState, has_reason, join_service, read_vote, send_prepare
+from raftcoord.core.participant import BranchState
+from raftcoord.participants.http.protocol import (
+    EXPECT_HEADER,
+    Expected,
+    Missing,
+    ServiceState,
+    has_reason,
+    is_checked,
+    join_service,
+    list_prepared,
+    read_vote,
+    send_prepare,
+    send_request,
+)
 from raftcoord.participants.http.service_under_test import ObligationBroken, ServiceUnderTest, require
 from raftcoord.participants.participant_under_test import CLUSTER
 from raftcoord.rpc.http_service import CALL_S, Service, ServiceFailed
@@ -42,7 +55,7 @@ _KILL_DELAY_RANGE_S: Final = (0.05, 0.5)
 
 
 class CheckSkipped(Exception):
-    """A check was skipped because it needs an option, such as --run. The message names the option."""
+    """A check was skipped because it needs an option, such as --run, or an optional part of the protocol."""
 
 
 class Obligation(NamedTuple):
@@ -213,6 +226,59 @@ def _check_invalid_payload(service: ServiceUnderTest) -> None:
         )
 
 
+def _check_expected(service: ServiceUnderTest) -> None:
+    identity = list_prepared(service.service, CALL_S).identity
+    if not list_prepared(service.service, CALL_S, Expected(identity, {})).is_checked:
+        raise CheckSkipped(
+            f"the service ignores the {EXPECT_HEADER} header. The adapter verifies it with extra requests, so it can "
+            "get up to a second of transactions after it has lost data"
+        )
+    committed = service.prepare_new()
+    service.commit(committed)
+    aborted = service.prepare_new()
+    service.abort(aborted)
+    prepared = service.prepare_new()
+    new = TxId.new()
+    absent = TxId.new()
+    held = {committed: BranchState.COMMITTED, aborted: BranchState.PREPARED, prepared: BranchState.PREPARED}
+    lacking = {absent: BranchState.PREPARED, prepared: BranchState.COMMITTED, aborted: BranchState.COMMITTED}
+    requests: tuple[tuple[str, dict[str, Any] | None], ...] = (
+        ("prepared", None),
+        ("prepare", {"txid": str(new), "payload": service.next_payload()}),
+        ("commit", {"txid": str(prepared)}),
+        ("abort", {"txid": str(new)}),
+    )
+    try:
+        for verb, question in requests:
+            before = {new, prepared} & service.list_prepared()
+            _require_refusal(service, verb, question, Expected("0" * 32, {}), ())
+            _require_refusal(service, verb, question, Expected(identity, held | lacking), lacking)
+            require(
+                {new, prepared} & service.list_prepared() == before, f"/{verb} returned 412, but changed its branch"
+            )
+            response = send_request(service.service, verb, question, CALL_S, Expected(identity, held))
+            require(is_checked(response), f'the response of /{verb} lacks "checked": true')
+            if verb == "commit":
+                del lacking[prepared]
+    finally:
+        service.abort(new)
+        service.abort(prepared)
+
+
+def _require_refusal(
+    service: ServiceUnderTest, verb: str, question: dict[str, Any] | None, expected: Expected, lacking: Collection[TxId]
+) -> None:
+    """Require a refusal that lists exactly the ``lacking`` branches, or the identity if there are none."""
+    what = "branches that the service lacks" if lacking else "another identity"
+    try:
+        send_request(service.service, verb, question, CALL_S, expected)
+    except Missing as error:
+        is_exact = set(error.txids) == set(lacking) and error.lacks_identity == (not lacking)
+        require(is_exact, f'/{verb} expected {what}, but "missing" does not list exactly those items')
+    else:
+        raise ObligationBroken(f"/{verb} expected {what}, but did not return 412")
+
+
 def _check_kill_under_load(service: ServiceUnderTest) -> None:
     if not service.can_restart:
         raise CheckSkipped(
@@ -375,6 +441,12 @@ OBLIGATIONS: Final = (
         "the service votes no on an invalid payload and gives a reason",
         'check the payload first, and return 200 with {"txid": ..., "vote": "no", "reason": "which field is wrong"}',
         _check_invalid_payload,
+    ),
+    Obligation(
+        "the service refuses a request that expects other data",
+        f"check each item of the {EXPECT_HEADER} header in the request's local transaction; if some do not hold, "
+        'change nothing and return 412 with {"missing": [those items]}; otherwise add "checked": true to the response',
+        _check_expected,
     ),
     Obligation(
         "the service survives kill -9 under load",

@@ -2,7 +2,7 @@
 
 The service works on several transactions at a time, but gets the requests of one txid one at a time. All durable state
 is in the service. This process keeps no files, so it can be restarted at any time, and several of them can run for
-one service.
+one service. guard.py stops the requests to a service that has lost its data.
 """
 
 from __future__ import annotations
@@ -22,17 +22,11 @@ from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, BranchState
 from raftcoord.databases.error_descriptions import describe_error, remove_quoted
-from raftcoord.errors import ConfigError
 from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Dispatcher, RequestSource
-from raftcoord.participants.http.protocol import (
-    JoinReply,
-    ServiceState,
-    join_service,
-    list_prepared,
-    request_vote,
-    send_outcome,
-)
+from raftcoord.participants.history import StoreHistory
+from raftcoord.participants.http.guard import ServiceGuard
+from raftcoord.participants.http.protocol import JoinReply, ServiceState, join_service, read_state, read_vote
 from raftcoord.participants.interface import (
     AlreadyCommitted,
     NotPrepared,
@@ -59,10 +53,6 @@ _INTEGER_MAX: Final = (1 << 53) - 1
 """The largest integer allowed in a payload. Some JSON parsers round larger ones (RFC 7493, section 2.2)."""
 
 
-class AnotherState(ConfigError):
-    """The service has lost or replaced its state while this process was running."""
-
-
 class HttpParticipant(Participant):
     """A participant that forwards its requests to ``service``.
 
@@ -78,27 +68,31 @@ class HttpParticipant(Participant):
         self._service = service
         self._wall_ms = wall_ms
         self._known = PreparedCache()
-        self._identity = ""
+        self._guard = ServiceGuard(service, wall_ms)
+        self._cluster = ""
+        self._newest_commit_ms = 0
         self._dispatcher = Dispatcher(calls or ThreadPoolExecutor(CALLS_MAX, "call"), CALLS_MAX)
         self._source = RequestSource(lambda request: [(request, self._serve(request))])
 
     def wait_for_service(self) -> None:
         """Block until the service responds, logging the reason for the wait."""
-        self._join({}, math.inf)
+        self._load_identity(math.inf)
 
     # -- the interface --------------------------------------------------------------------------------------------
 
     def identity(self) -> str:
-        """Return the identity that the service stores."""
-        self._identity = self._join({}).identity
-        return self._identity
+        """Return the identity that the service stored when it first responded."""
+        self._load_identity()
+        return self._guard.identity
 
     def cluster(self) -> str:
-        """Return the cluster id that the service stores, or ""."""
-        return self._join({}).cluster
+        """Return the cluster id in the service's last response to POST join, or ""."""
+        self._load_identity()
+        return self._cluster
 
     def join(self, cluster: str) -> None:
         """Let the service store the cluster's id. Raises WrongCluster if it has stored another one."""
+        self._load_identity()
         known = self._join({"cluster": validate_cluster_id(cluster)}).cluster
         if known != cluster:
             raise WrongCluster(
@@ -113,7 +107,13 @@ class HttpParticipant(Participant):
 
     def commit(self, txid: TxId) -> None:
         """Send POST commit."""
-        state = send_outcome(self._service, "commit", txid, CALL_S)
+        question = {"txid": str(txid)}
+        response = self._guard.send("commit", question, CALL_S)
+        if read_state("commit", response.body) is ServiceState.UNKNOWN:
+            # If the response came from another state, this is an outage. The original may still have the branch.
+            self._guard.verify()
+            response = self._guard.send("commit", question, CALL_S)
+        state = read_state("commit", response.body)
         match state:
             case ServiceState.PREPARED:
                 raise ServiceFailed(
@@ -121,12 +121,17 @@ class HttpParticipant(Participant):
                     "responds"
                 )
             case ServiceState.ABORTED | ServiceState.UNKNOWN:
+                if state is ServiceState.UNKNOWN and not self._guard.may_be_pruned(txid):
+                    self._guard.history.record_loss([txid])
                 raise NotPrepared(table.not_prepared_message(BranchState(state.value), txid))
+        if txid in self._known or txid.ms >= self._newest_commit_ms:  # a repeated old commit must not replace a new one
+            self._newest_commit_ms = txid.ms
+            self._guard.record_commit(txid, response)
         self._known.discard(txid)
 
     def abort(self, txid: TxId) -> None:
         """Send POST abort."""
-        state = send_outcome(self._service, "abort", txid, CALL_S)
+        state = read_state("abort", self._guard.send("abort", {"txid": str(txid)}, CALL_S).body)
         match state:
             case ServiceState.COMMITTED:
                 raise AlreadyCommitted(table.already_committed_message(txid))
@@ -138,19 +143,14 @@ class HttpParticipant(Participant):
         self._known.discard(txid)
 
     def prepared(self) -> Collection[TxId]:
-        """Return the service's prepared txids. Raises AnotherState if the service's identity has changed."""
+        """Return the service's prepared txids, or the last known ones during an outage."""
+        return self._known.refresh(self._guard.list_prepared, self.state_trouble)
 
-        def read() -> Collection[TxId]:
-            found = list_prepared(self._service, CALL_S)
-            if self._identity and found.identity != self._identity:
-                raise AnotherState(
-                    f"the identity of {self._service.url} is now {found.identity[:8]}, but was {self._identity[:8]} "
-                    "when this process started. Restore the service's original data, or accept the new identity with "
-                    "`raftcoord participant replace`"
-                )
-            return found.txids
+    def _get_history(self) -> StoreHistory:
+        return self._guard.history
 
-        return self._known.refresh(read, self.state_trouble)
+    def _verify_history(self) -> None:
+        self._guard.verify()
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         """Queue the batch for the service, and return the replies that are ready.
@@ -175,8 +175,8 @@ class HttpParticipant(Participant):
         return [*self._dispatcher.collect(self._source), *returned]
 
     def state_trouble(self) -> str:
-        """Return the reason why the service is unreachable, or ""."""
-        return self._service.trouble
+        """Return the reason why the service is unreachable or has the wrong data, or ""."""
+        return self._service.trouble or self._guard.trouble
 
     def due_ms(self) -> int | None:
         """Return the current time if work is pending and no reply callback is set, and otherwise None."""
@@ -217,25 +217,30 @@ class HttpParticipant(Participant):
         except ValueError as error:
             return Vote.no(str(error))
         try:
-            vote = request_vote(self._service, txid, payload, timeout_s)
+            response = self._guard.send("prepare", {"txid": str(txid), "payload": payload}, timeout_s)
         except ServiceFailed as error:
             if error.was_sent or txid in self._known:  # a branch that votes no gets no abort
                 raise
             return votes.busy_vote(str(error))
+        vote = read_vote(self._service, response.body)
         if vote.kind is VoteKind.YES:
             self._known.add(txid)
+            self._guard.history.record_vote(txid, response.seen)
         return vote
 
-    def _join(self, given: dict[str, str], wait_s: float = _RESTART_TIMEOUT_S) -> JoinReply:
-        """Send POST join, and retry until the service responds or ``wait_s`` has passed.
+    def _load_identity(self, wait_s: float = _RESTART_TIMEOUT_S) -> None:
+        """Propose a random identity, and expect the service's from then on. An emptied service gets no second one."""
+        if not self._guard.identity:
+            self._guard.identity = self._join({"identity": os.urandom(16).hex()}, wait_s).identity
 
-        Each request proposes a new random identity. The service stores the proposed identity only if it has none yet.
-        """
+    def _join(self, given: dict[str, str], wait_s: float = _RESTART_TIMEOUT_S) -> JoinReply:
+        """Send POST join, and retry until the service responds or ``wait_s`` has passed."""
         until = time.monotonic() + wait_s
         last = ""
         while True:
             try:
-                return join_service(self._service, {"identity": os.urandom(16).hex(), **given}, CALL_S)
+                self._guard.verify()  # another state must not be bound to the cluster
+                reply = join_service(self._service, given, CALL_S)
             except ServiceFailed as error:
                 if time.monotonic() >= until:
                     raise
@@ -243,6 +248,9 @@ class HttpParticipant(Participant):
                     last = str(error)
                     _log.warning("waiting for the service: %s", sanitize(last))
                 time.sleep(_RETRY_DELAY_S)
+            else:
+                self._cluster = reply.cluster
+                return reply
 
 
 def _check_json(payload: Payload) -> None:

@@ -1,7 +1,7 @@
 """Simulator settings for HTTP participants.
 
 Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.over_http:settings``. Money moves between a
-bank and two HTTP services that keep the same accounts (services.py).
+bank and two HTTP services that keep the same accounts (services.py). Only the first checks Raftcoord-Expect.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ def over_http(directory: Path, env: Env) -> Participant:
         state = directory.parents[1] / f"{name} over http"
         state.mkdir()
         made = cast("SqliteParticipant", make_bank(state, env))
-        services[name] = WebService(made, random.Random(env.rng.getrandbits(64)), loop)
+        services[name] = WebService(
+            made, random.Random(env.rng.getrandbits(64)), loop, is_checking=name == _SERVICES[0]
+        )
     return SimHttpParticipant(services[name], env, loop.current)
 
 

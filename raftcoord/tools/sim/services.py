@@ -18,12 +18,13 @@ from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from raftcoord._internal.env import Env
 from raftcoord.participants.http.participant import HttpParticipant
+from raftcoord.participants.http.protocol import EXPECT_HEADER
 from raftcoord.participants.interface import AlreadyCommitted, NotPrepared
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.rpc.http_service import Service, ServiceFailed
 from raftcoord.tools.sim.blocking import BlockingRunner
 from raftcoord.tools.sim.loop import Process, SimLoop
-from raftcoord.types import TxId
+from raftcoord.types import TxId, Verdict
 
 _NORMAL_DELAY_S_MAX: Final = 0.002
 """Maximum one-way delay without faults (s)."""
@@ -38,6 +39,14 @@ _MALFORMED_RESPONSES: Final[tuple[dict[str, Any] | list[Any], ...]] = (
 )
 
 
+class WebRequest(NamedTuple):
+    """An HTTP request: the end of its path, its body, and the items of its Raftcoord-Expect header."""
+
+    verb: str
+    question: dict[str, Any]
+    expected: list[str]
+
+
 class WebResponse(NamedTuple):
     """The status and body of an HTTP response."""
 
@@ -50,11 +59,12 @@ class WebService:
 
     ``failure_rates`` maps each failure mode to its probability per request. ``_response_lost`` holds the txids that the
     service has prepared, but whose prepare response was lost. The participant's worker finds these transactions in its
-    next sweep.
+    next sweep. Unless ``is_checking``, the service ignores the Raftcoord-Expect header.
     """
 
-    def __init__(self, state: SqliteParticipant, rng: random.Random, loop: SimLoop) -> None:
+    def __init__(self, state: SqliteParticipant, rng: random.Random, loop: SimLoop, *, is_checking: bool) -> None:
         self.state = state
+        self._is_checking = is_checking
         self.failure_rates: dict[str, float] = {}
         self._loop = loop
         self._rng = rng
@@ -71,14 +81,14 @@ class WebService:
         left = set(self.state.prepared()) - self._response_lost
         return f"has {min(left)} prepared" if left else ""
 
-    async def send_request(self, verb: str, question: dict[str, Any], timeout_s: float) -> WebResponse:
+    async def send_request(self, request: WebRequest, timeout_s: float) -> WebResponse:
         """Send a request and return the response. The request may arrive twice, or after the timeout."""
         asker, answered = self._loop.current, self._loop.create_future()
         failing = next((kind for kind, rate in self.failure_rates.items() if self._rng.random() < rate), "")
         for _ in range(2 if failing == "repeats" else 1):
             self._in_flight += 1
             self._schedule_with_delay(
-                failing, self._loop.world, self._receive_request, verb, question, failing, asker, answered
+                failing, self._loop.world, self._receive_request, request, failing, asker, answered
             )
         try:
             async with asyncio.timeout(timeout_s):
@@ -95,17 +105,16 @@ class WebService:
             *args,
         )
 
-    def _receive_request(
-        self, verb: str, question: dict[str, Any], failing: str, asker: Process, answered: Any
-    ) -> None:
+    def _receive_request(self, request: WebRequest, failing: str, asker: Process, answered: Any) -> None:
         self._in_flight -= 1
         is_done = failing != "fails" or self._rng.random() < 0.5
-        answer: Any = self.handle_request(verb, question) if is_done else {}
-        if verb == "prepare" and (answered.done() or not asker.alive):
-            self._response_lost.add(TxId.parse(question["txid"]))
+        result = self.handle_request(request) if is_done else WebResponse(500, b"{}")
+        if request.verb == "prepare" and (answered.done() or not asker.alive):
+            self._response_lost.add(TxId.parse(request.question["txid"]))
         if failing == "nonsense":
-            answer = self._rng.choice(_MALFORMED_RESPONSES)
-        result = WebResponse(500 if failing == "fails" else 200, json.dumps(answer).encode())
+            result = WebResponse(200, json.dumps(self._rng.choice(_MALFORMED_RESPONSES)).encode())
+        elif failing == "fails":
+            result = result._replace(status=500)
 
         def deliver_response() -> None:
             if answered.done():
@@ -117,8 +126,25 @@ class WebService:
 
         self._schedule_with_delay(failing, asker, deliver_response)
 
-    def handle_request(self, verb: str, question: dict[str, Any]) -> dict[str, Any]:
+    def handle_request(self, request: WebRequest) -> WebResponse:
         """Execute a request. See participants/http/protocol.py."""
+        expected = request.expected if self._is_checking else []
+        if missing := [item for item in expected if not self._has(item)]:
+            return WebResponse(412, json.dumps({"missing": missing}).encode())
+        answer = self._execute(request.verb, request.question)
+        return WebResponse(200, json.dumps({**answer, "checked": bool(expected)}).encode())
+
+    def _has(self, item: str) -> bool:
+        kind, _, value = item.partition(":")
+        if kind == "identity":
+            return self.state.identity() == value
+        txid = TxId.parse(value)
+        verdict = self.state.finished(txid)
+        if kind == "committed":
+            return verdict is Verdict.COMMIT
+        return verdict is not None or txid in self.state.prepared()
+
+    def _execute(self, verb: str, question: dict[str, Any]) -> dict[str, Any]:
         state = self.state
         if verb == "join":
             if "cluster" in question:
@@ -172,13 +198,21 @@ class _SimServiceClient(Service):
         self._web_service = there
 
     def _call(
-        self, what: str, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
+        self,
+        what: str,
+        method: str,
+        path: str,
+        body: bytes,
+        headers: Mapping[str, str],
+        timeout_s: float,
+        reconnect: bool = True,
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
-        verb, question = path.rpartition("/")[2], json.loads(body or b"{}")
+        request = WebRequest(path.rpartition("/")[2], json.loads(body or b"{}"), headers.get(EXPECT_HEADER, "").split())
         blocking = _CURRENT_CALL.get(None)
         if blocking is None:
-            return 200, http.client.HTTPMessage(), json.dumps(self._web_service.handle_request(verb, question)).encode()
-        status, answer = blocking.wait(self._web_service.send_request(verb, question, timeout_s))
+            status, answer = self._web_service.handle_request(request)
+        else:
+            status, answer = blocking.wait(self._web_service.send_request(request, timeout_s))
         return status, http.client.HTTPMessage(), answer
 
 
