@@ -35,7 +35,8 @@ def with_relay_options(*, required: bool) -> Callable[[Function], Function]:
             required=required,
             help=(
                 "The target for a topic's messages: http(s)://, kafka://, amqp(s)://, nats:// or redis(s)://. Repeat "
-                "the option for each topic."
+                "the option for each topic. To use a Redis or NATS that can lose messages in a crash, end its URL with "
+                "#check_durability=false."
             ),
         ),
         click.option(

@@ -38,7 +38,7 @@ def describe_redis_risk(
         wrong["maxmemory-policy"] = "noeviction"
     if wrong:
         current = ", ".join(f"{setting} is {settings.get(setting)}" for setting in wrong)
-        steps = _list_steps(wrong, info.get("run_id"), durable_run_id)
+        steps = _list_steps(wrong, info, durable_run_id)
         return ". ".join([f"{name} can lose acknowledged writes ({current})", *steps, accept])
     # After `CONFIG SET appendonly yes`, no write is durable until the first rewrite has succeeded.
     is_rewriting = info.get("aof_rewrite_in_progress") or info.get("aof_rewrite_scheduled")
@@ -47,7 +47,7 @@ def describe_redis_risk(
     return ""
 
 
-def _list_steps(wrong: Mapping[str, str], run_id: object, durable_run_id: str) -> list[str]:
+def _list_steps(wrong: Mapping[str, str], info: Mapping[str, Any], durable_run_id: str) -> list[str]:
     """Return the steps that correct the settings without losing data.
 
     Both ways to switch the append-only file on can destroy data. CONFIG SET replaces the file with what is in memory,
@@ -55,11 +55,16 @@ def _list_steps(wrong: Mapping[str, str], run_id: object, durable_run_id: str) -
     status reports shorten long messages.
     """
     steps = []
-    if "appendonly" in wrong and run_id == durable_run_id:
+    changes = [f"{setting} {value}" for setting, value in wrong.items()]
+    if str(info.get("redis_version")).startswith(("5.", "6.")):  # only a relay accepts these versions
+        file, arguments = "appendonly.aof", changes
+    else:
+        file, arguments = "appendonlydir", [" ".join(changes)]
+    if "appendonly" in wrong and info.get("run_id") == durable_run_id:
         steps.append("Do not restart it yet: its append-only file lacks the latest writes")
     elif "appendonly" in wrong:
         steps.append(
-            "If `appendonlydir` exists in its data directory, CONFIG SET can overwrite the only copy of its latest "
+            f"If `{file}` exists in its data directory, CONFIG SET can overwrite the only copy of its latest "
             "writes: run `SAVE`, copy the data directory, and restart Redis with appendonly yes"
         )
         if durable_run_id:  # it has been restarted without its settings, or another server has its address
@@ -67,7 +72,7 @@ def _list_steps(wrong: Mapping[str, str], run_id: object, durable_run_id: str) -
         steps.append("Otherwise, do not restart it yet: a restart with appendonly yes empties the server")
     if "maxmemory-policy" in wrong:
         steps.append("Without eviction, a full server refuses writes, so first move any cache or raise maxmemory")
-    steps.append(f"Run `CONFIG SET {' '.join(f'{setting} {value}' for setting, value in wrong.items())}`")
+    steps.extend(f"Run `CONFIG SET {each}`" for each in arguments)
     if "appendonly" in wrong:
         steps.append(
             "Wait until `INFO` shows aof_rewrite_scheduled:0, aof_rewrite_in_progress:0 and "

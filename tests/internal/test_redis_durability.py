@@ -59,3 +59,9 @@ def test_live_change_is_not_advised_to_load_its_outdated_file() -> None:
     risk = describe_redis_risk("Redis", INFO, NO_FILE, durable_run_id="new")
     assert "`CONFIG SET appendonly yes`" in risk
     assert "restart Redis" not in risk
+
+
+def test_advice_for_redis_6_names_its_file_and_one_setting_per_command() -> None:
+    risk = describe_redis_risk("Redis", INFO | {"redis_version": "6.2.7"}, NO_FILE | {"appendfsync": "no"})
+    assert "`appendonly.aof`" in risk
+    assert "`CONFIG SET appendonly yes`. Run `CONFIG SET appendfsync always`" in risk

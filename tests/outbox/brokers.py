@@ -283,7 +283,7 @@ class Kafka(Broker):
             "controller.listener.names=CONTROLLER\n"
             f"log.dirs={directory}/data\n"
             "offsets.topic.replication.factor=1\ntransaction.state.log.replication.factor=1\n"
-            "transaction.state.log.min.isr=1\nauto.create.topics.enable=false\nlog.flush.interval.messages=1\n"
+            "transaction.state.log.min.isr=1\nlog.flush.interval.messages=1\n"
         )
         self._java("kafka.tools.StorageTool", "format", "-t", "MkU3OEVBNTcwNTJENDM2Qg", "-c", str(self._file))
 

@@ -143,7 +143,7 @@ def redis_server(tmp_path: Path) -> Iterator[str]:
     (port,) = find_free_ports(1)
     command = [server, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        yield f"redis://127.0.0.1:{port}/0"
+        yield f"redis://127.0.0.1:{port}/0#check_durability=false"
         process.kill()
 
 
@@ -187,6 +187,7 @@ def test_rediss_checks_host_in_certificate(tmp_path: Path, host: str, options: s
     pem = Authority.init(tmp_path / "certs", "test").issue(Principal.parse("node:n1"), hosts=[host])
     (port,) = find_free_ports(1)
     command = [server, "--port", "0", "--bind", "127.0.0.1", "--save", "", "--dir", tmp_path, "--tls-port", str(port)]
+    command += ["--appendonly", "yes", "--appendfsync", "always"]
     command += ["--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:

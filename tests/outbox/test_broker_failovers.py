@@ -167,3 +167,6 @@ def test_redis_cluster_is_detected_and_followed(start: Start) -> None:
         command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
         until(lambda: replica.port in (slots[2][1] for slots in command(entry, "CLUSTER", "SLOTS")), "the takeover")
         assert deliver(adapter) in ids(replica)
+        command(replica, "CONFIG", "SET", "appendfsync", "everysec")
+        with pytest.raises(NotDelivered, match="appendfsync is everysec"):
+            adapter.send(message())

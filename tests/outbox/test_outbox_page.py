@@ -21,7 +21,6 @@ from tests.support.pages import block
 from tests.support.until import until
 
 PLAIN = block("python outbox put")
-SEVERAL = block("python outbox in a transaction")
 PRINTER = block("python outbox printer")
 TABLES = "CREATE TABLE accounts (name TEXT, amount INTEGER); CREATE TABLE orders (customer TEXT);"
 
@@ -49,8 +48,9 @@ def test_custom_target_example_sends_only_its_topic(tmp_path: Path) -> None:
             closing(sqlite3.connect(tmp_path / "billing")) as billing,
             closing(sqlite3.connect(tmp_path / "orders")) as orders,
         ):
-            names = {"client": cluster.client(), "billing_connection": billing, "orders_connection": orders, "put": put}
-            exec(SEVERAL, names)
+            with cluster.client().transaction() as tx:
+                tx.enlist(orders, "orders").execute("INSERT INTO orders (customer) VALUES ('alice')")
+                put(tx.enlist(billing, "billing"), "orders", "alice", {"amount": 10})
             assert [each[:2] for each in read_backlog(other)] == [("orders", 1)]
             put(billing, "letters", "alice", "thank you")
             billing.commit()

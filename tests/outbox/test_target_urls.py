@@ -45,12 +45,10 @@ def test_invalid_url_error_hides_secret(rest: str, path_has_at: bool) -> None:
     [
         ("nats", "stream=s3cret"),
         ("amqp", "routingkey=s3cret"),
-        ("amqp", "cafile=s3cret"),
         ("amqp", "heartbeat=5s"),
         ("amqp", "exchange=a&exchange=b"),
         ("redis", "password="),
         ("kafka", "enable.idempotence=false"),
-        ("kafka", "ssl.ca.location=s3cret"),
         pytest.param("kafka", f"bootstrap.servers={HERE}", id="kafka-bootstrap.servers"),
         ("redis", "db=2"),
         ("kafka", "group.id=s3cret"),

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import logging
+import math
 import ssl
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
@@ -13,10 +15,12 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from raftcoord.errors import ConfigError
-from raftcoord.outbox.interface import NotDelivered
+from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.targets import common
-from raftcoord.outbox.targets.urls import BrokerUrl
+from raftcoord.outbox.targets.urls import HOW_TO_ACCEPT_RISK, BrokerUrl
+
+log: Final = logging.getLogger("raftcoord.outbox")
 
 _KEY_FILES: Final = {"creds": "user_credentials", "nkey": "nkeys_seed"}
 """Maps URL options to the client's keyword arguments."""
@@ -26,6 +30,10 @@ _NO_RESPONDERS: Final = "503"
 _ANNOUNCED_SERVERS_MAX: Final = 16
 """Maximum number of announced servers to remember for the next client."""
 _RECONNECT_POLL_S: Final = 0.05
+_LIST_STREAMS: Final = "$JS.API.STREAM.LIST"
+_LIST_TIMEOUT_S: Final = 2.0
+_STORAGE_CHECK_INTERVAL_S: Final = 10.0
+"""Seconds between checks of a stream's storage, which changes only if the stream is deleted and created again."""
 
 
 class _Batch(NamedTuple):
@@ -52,7 +60,7 @@ class NatsSubject(common.AsyncAdapter):
         except ImportError:
             raise common.missing_client_error(self._broker, "nats-py") from None
         self._nats: Any = nats
-        parts = BrokerUrl(url, self._broker, path_has_at=True)
+        parts = BrokerUrl(url, self._broker, path_has_at=True, can_check_durability=True)
         parts.drop_unknown_options((*_KEY_FILES, *_TLS_FILES))
         self._subject = unquote(parts.path.strip("/"))
         if {"*", ">"} & set(self._subject.split(".")) or any(map(str.isspace, self._subject)):
@@ -67,6 +75,8 @@ class NatsSubject(common.AsyncAdapter):
         """The prefix of the subjects for acknowledgements; "" until the client has subscribed to them."""
         self._batches: dict[int, _Batch] = {}
         self._numbers = itertools.count()
+        self._check_durability = parts.check_durability
+        self._next_storage_check = -math.inf
         super().__init__()
 
     async def _connect(self) -> Any:
@@ -118,13 +128,42 @@ class NatsSubject(common.AsyncAdapter):
             self._close_in_background(client.close())
             raise NotDelivered("there is no connection to NATS: no server responded in time")
         self._inbox = inbox
+        self._next_storage_check = -math.inf
         return client
+
+    async def _check_storage(self, client: Any, subject: str) -> None:
+        """Raise TargetBusy if the stream of ``subject`` keeps its messages only in memory."""
+        now = asyncio.get_running_loop().time()
+        if not self._check_durability or now < self._next_storage_check:
+            return
+        request = json.dumps({"subject": subject}).encode()
+        try:
+            response = await client.request(_LIST_STREAMS, request, timeout=_LIST_TIMEOUT_S)
+        except (self._nats.errors.TimeoutError, self._nats.errors.NoRespondersError):
+            # A user that may only publish gets no response, and each further request would delay a batch.
+            self._next_storage_check = math.inf
+            log.warning(
+                "the relay cannot check that NATS stores %r in files, because %s got no response. It sends the "
+                "messages anyway. Check that its user may publish to that subject",
+                subject,
+                _LIST_STREAMS,
+            )
+            return
+        for stream in json.loads(response.data).get("streams") or ():
+            if stream["config"]["storage"] == "memory":
+                raise TargetBusy(
+                    f"NATS can lose acknowledged messages (the stream {stream['config']['name']!r} has storage: "
+                    "memory). Deleting a stream deletes its messages, so first let its consumers finish. Then create "
+                    f"it again with storage: file. On a laptop, {HOW_TO_ACCEPT_RISK} to accept the risk"
+                )
+            self._next_storage_check = now + _STORAGE_CHECK_INTERVAL_S
 
     async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
         client, number, self._last_error = await self._connect(), next(self._numbers), ""
         batch = _Batch(self._subject or messages[0].topic, len(messages), results, asyncio.Event())
         self._batches[number] = batch
         try:
+            await self._check_storage(client, batch.subject)
             for position, message in enumerate(messages):
                 if batch.ended.is_set() or not client.is_connected:  # the client would keep it for a later connection
                     return
@@ -186,6 +225,11 @@ def _parse_ack(response: Any, subject: str) -> NotDelivered | None:
     match content:
         case {"error": {"description": why}} | {"error": why}:
             return NotDelivered(f"NATS did not accept the message: {why}")
+        case {"stream": _, "seq": 0}:  # NATS 2.10 reports the retry of a refused or pending message as a duplicate
+            return NotDelivered(
+                "NATS has recorded the message's id, but has not stored the message. Delivery resumes after the "
+                "stream's duplicate window, which is two minutes by default"
+            )
         case {"stream": _, "seq": _}:
             return None
     return NotDelivered(f"a subscriber of {subject!r} responded instead of a JetStream stream: use another subject")

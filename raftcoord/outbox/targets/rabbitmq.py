@@ -50,7 +50,9 @@ class RabbitMqExchange(common.AsyncAdapter):
             raise common.missing_client_error(self._broker, "aio-pika") from None
         self._pika: Any = aio_pika
         self._url = BrokerUrl(url, self._broker, path_has_at=True)
-        self._url.drop_unknown_options(_OPTIONS + _TLS_OPTIONS if self._url.scheme == "amqps" else _OPTIONS)
+        if self._url.scheme != "amqps":
+            self._url.refuse_tls_options(_TLS_OPTIONS, "begin the URL with amqps://")
+        self._url.drop_unknown_options(_OPTIONS + _TLS_OPTIONS)
         self._url.options.setdefault("heartbeat", str(common.HEARTBEAT_S))
         if not self._url.options["heartbeat"].isdecimal():  # the client would turn heartbeats off
             self._url.warn("heartbeat", "the value must be a whole number of seconds")

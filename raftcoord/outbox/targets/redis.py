@@ -9,11 +9,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from raftcoord._internal.redis_durability import SETTING_NAMES, describe_redis_risk
 from raftcoord.errors import ConfigError
-from raftcoord.outbox.interface import BatchAdapter, NotDelivered
+from raftcoord.outbox.interface import BatchAdapter, NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.targets import common
-from raftcoord.outbox.targets.urls import BrokerUrl
+from raftcoord.outbox.targets.urls import HOW_TO_ACCEPT_RISK, BrokerUrl
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
@@ -21,6 +22,9 @@ ANSWER_S: Final = 10.0
 """Timeout for a Redis response, in seconds."""
 _PORT: Final = 6379
 _SENTINEL_PORT: Final = 26379
+_INFO_COMMANDS: Final = (("INFO", "server"), ("INFO", "persistence"))
+_CHECK_COMMANDS: Final = (*_INFO_COMMANDS, *(("CONFIG GET", name) for name in SETTING_NAMES))
+"""The commands of the durability check. Before version 7, each accepts only one argument."""
 
 
 class RedisStream(BatchAdapter):
@@ -28,6 +32,9 @@ class RedisStream(BatchAdapter):
 
     The URL is redis://HOST:PORT[,HOST:PORT...]/DATABASE, or rediss:// for TLS. With ``?sentinel=NAME`` the hosts are
     sentinels, and ``sentinel_password`` is their password. Redis Cluster is detected. Raises ConfigError.
+
+    The server's durability is checked before the first message, and again in the round trip of each batch. The URL can
+    end with #check_durability=false to skip this.
     """
 
     def __init__(self, url: str) -> None:
@@ -38,7 +45,7 @@ class RedisStream(BatchAdapter):
         self._redis: Any = redis
         # The last three are raised if ``cancel`` closes the connection during a call.
         self._errors = (redis.RedisError, redis.exceptions.RedisClusterException, OSError, ValueError, AttributeError)
-        parts = BrokerUrl(url, "Redis")
+        parts = BrokerUrl(url, "Redis", can_check_durability=True)
         self._service = parts.options.pop("sentinel", "")
         self._sentinel_password = parts.options.pop("sentinel_password", None) if self._service else None
         self._is_tls = parts.scheme == "rediss"
@@ -68,7 +75,11 @@ class RedisStream(BatchAdapter):
             log.warning("the option db overrides the database in the Redis URL's path; specify only one of them")
         self._connection_class = self._options.pop("connection_class", redis.Connection)
         self._is_cluster = False
-        self._has_checked_eviction = False
+        self._check_durability = parts.check_durability
+        self._durable_client: Any = None
+        """The client whose server has passed the latest check, or None."""
+        self._durable_run_id = ""
+        self._logged_risk = ""
         self._client: Any = None
         self._connecting = threading.Lock()
         self._cancellations = 0
@@ -82,14 +93,13 @@ class RedisStream(BatchAdapter):
                 client = self._get_client()
                 if cancellations != self._cancellations:
                     raise NotDelivered("the relay has stopped sending")
-                answers = _append_to_streams(client, [messages[position] for position in unsent])
+                answers = self._append(client, [messages[position] for position in unsent])
             except self._errors as error:
                 answers = [error] * len(unsent)
             failed = {at: answer for at, answer in zip(unsent, answers, strict=True) if isinstance(answer, Exception)}
             for position in unsent:
                 results[position] = None
             if not failed:
-                self._check_eviction(client)
                 break
             unsent, first = list(failed), next(iter(failed.values()))
             causes[host] = self._describe_error(first)
@@ -106,6 +116,50 @@ class RedisStream(BatchAdapter):
 
     def close(self) -> None:
         self.cancel()
+
+    def _append(self, client: Any, messages: Sequence[OutboxMessage]) -> list[Any]:
+        """Append the messages, and return an entry id or an exception for each. Raises TargetBusy if Redis is lossy."""
+        topic = messages[0].topic
+        appends = [("XADD", topic, "*", "id", each.id, "key", each.key, "body", each.body) for each in messages]
+        if not self._check_durability:
+            return _run_pipeline(client, appends)
+        route = self._find_route(client, topic)
+        if client is not self._durable_client:
+            replication, *checks = _run_pipeline(client, [("INFO", "replication"), *_CHECK_COMMANDS], **route)
+            if not (isinstance(replication, dict) and replication["role"] == "slave"):  # its refusal causes a failover
+                self._require_durability(client, checks)
+        # The check comes last, so that it also detects a change just before the messages.
+        answers = _run_pipeline(client, [*appends, *_CHECK_COMMANDS], **route)
+        entries, checks = answers[: len(appends)], answers[len(appends) :]
+        if not all(isinstance(each, Exception) for each in entries):
+            if (new_route := self._find_route(client, topic)) != route:  # the cluster has redirected the messages
+                checks = _run_pipeline(client, _CHECK_COMMANDS, **new_route)
+            self._require_durability(client, checks)
+        return entries
+
+    def _find_route(self, client: Any, topic: str) -> dict[str, Any]:
+        """Return the command options that select the server which has the stream."""
+        is_cluster = isinstance(client, self._redis.RedisCluster)
+        return {"target_nodes": client.get_node_from_key(topic)} if is_cluster else {}
+
+    def _require_durability(self, client: Any, answers: Sequence[Any]) -> None:
+        """Raise TargetBusy unless the ``answers`` to _CHECK_COMMANDS show a durable server."""
+        for answer in answers:
+            if isinstance(answer, Exception) and not isinstance(answer, self._redis.ResponseError):
+                raise answer
+        info = _merge_answers(answers[: len(_INFO_COMMANDS)]) or {}
+        settings = _merge_answers(answers[len(_INFO_COMMANDS) :])
+        risk = describe_redis_risk(
+            "Redis", info, settings, durable_run_id=self._durable_run_id, how_to_accept=HOW_TO_ACCEPT_RISK
+        )
+        if risk and risk != self._logged_risk:  # the relay's own log line shortens it
+            log.error("the relay keeps its messages in the outbox: %s", risk)
+        self._logged_risk = risk
+        if risk:
+            self._durable_client = None
+            raise TargetBusy(risk)
+        self._durable_client = client
+        self._durable_run_id = info.get("run_id", "")
 
     def _get_client(self) -> Any:
         with self._connecting:
@@ -173,22 +227,20 @@ class RedisStream(BatchAdapter):
         except self._errors:
             return {}
 
-    def _check_eviction(self, client: Any) -> None:
-        if self._has_checked_eviction:
-            return
-        self._has_checked_eviction, info = True, self._fetch_server_info(client)
-        if info.get("maxmemory") and str(info.get("maxmemory_policy")).startswith("allkeys-"):
-            log.warning(
-                "Redis can evict the stream with all accepted messages when its memory is full. Without eviction, a "
-                "full server refuses writes, so first move any cache or raise maxmemory. Run `CONFIG SET "
-                "maxmemory-policy noeviction`. Then run `CONFIG REWRITE`, and change the start command if it has this "
-                "option or no configuration file"
-            )
 
+def _run_pipeline(client: Any, commands: Sequence[Sequence[str]], **route: Any) -> list[Any]:
+    """Send the commands in one round trip, and return a response or an exception for each.
 
-def _append_to_streams(client: Any, messages: Sequence[OutboxMessage]) -> list[Any]:
-    """Append the messages to their stream, and return an entry id or an exception for each."""
+    ``route`` applies to the commands without a key. A cluster's client routes XADD itself, and follows redirections.
+    """
     with client.pipeline(transaction=False) as pipeline:
-        for message in messages:
-            pipeline.xadd(message.topic, {"id": message.id, "key": message.key, "body": message.body})
+        for command in commands:
+            pipeline.execute_command(*command, **({} if command[0] == "XADD" else route))
         return list(pipeline.execute(raise_on_error=False))
+
+
+def _merge_answers(answers: Sequence[Any]) -> dict[str, Any] | None:
+    """Merge the responses to several INFO or CONFIG GET commands. Returns None if the server has refused one."""
+    if any(isinstance(answer, Exception) for answer in answers):
+        return None
+    return {name: value for answer in answers for name, value in answer.items()}

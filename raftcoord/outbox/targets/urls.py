@@ -22,6 +22,11 @@ _HOST_LIST_ADVICE: Final = (
 )
 _ENCODING_ADVICE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or pass it as ${VARIABLE}"
 
+_DURABILITY_OPTION: Final = "check_durability"
+NO_DURABILITY_CHECK: Final = f"#{_DURABILITY_OPTION}=false"
+"""Accepts the risk of a lossy broker. It is a fragment, because the last release refuses unknown options for Redis."""
+HOW_TO_ACCEPT_RISK: Final = f"end the target's URL with {NO_DURABILITY_CHECK}"
+
 
 def expand_target_url(written: str, environ: Mapping[str, str]) -> str:
     """Expand the environment variables in a target URL.
@@ -39,9 +44,10 @@ class BrokerUrl:
     """A parsed SCHEME://LOGIN@HOST:PORT,HOST:PORT/PATH?OPTIONS. Raises ConfigError if the URL is invalid.
 
     ``login`` and ``path`` remain percent-encoded. ``path_has_at`` allows an '@' in the path.
+    ``can_check_durability`` allows the URL to switch that check off, which ``check_durability`` then shows.
     """
 
-    def __init__(self, url: str, broker: str, *, path_has_at: bool = False) -> None:
+    def __init__(self, url: str, broker: str, *, path_has_at: bool = False, can_check_durability: bool = False) -> None:
         self._broker = broker
         try:
             read = Url.parse(url.strip())
@@ -60,7 +66,8 @@ class BrokerUrl:
         # After a '/' in a password, the beginning of the password would be looked up as a host, and logged.
         if re.search(r"@.*(:[0-9]|/.)" if path_has_at else "@", self.path) or "@" in read.fragment:
             raise self._parse_error()
-        if read.fragment:
+        self.check_durability = self._parse_durability_option(read, can_check_durability)
+        if read.fragment and self.check_durability:
             log.warning("the part of the %s URL after '#' has no effect; remove it. %s", broker, _ENCODING_ADVICE)
         self.options: dict[str, str] = {}
         for written, _, value in (each.partition("=") for each in read.query.split("&") if each):
@@ -72,6 +79,29 @@ class BrokerUrl:
             if name in self.options:
                 self.warn(name, "a later value overrides it")
             self.options[name] = unquote(value) if _SECRET_OPTION.search(name) else unquote_plus(value)
+
+    def _parse_durability_option(self, url: Url, can_check: bool) -> bool:
+        """Return whether the broker's durability is to be checked."""
+        names = {each.partition("=")[0] for each in f"{url.query}&{url.fragment}".split("&")}
+        if _DURABILITY_OPTION not in names:
+            return True
+        if not can_check:
+            raise ConfigError(
+                f"the relay does not check the settings of {self._broker}; remove {_DURABILITY_OPTION} from its URL"
+            )
+        if f"#{url.fragment.lower()}" != NO_DURABILITY_CHECK:
+            raise ConfigError(
+                f"the {self._broker} URL has an invalid {_DURABILITY_OPTION}; remove it, or {HOW_TO_ACCEPT_RISK}"
+            )
+        return False
+
+    def refuse_tls_options(self, options: Collection[str], remedy: str) -> None:
+        """Raise ConfigError if the URL has one of ``options``. Call this for a connection without TLS."""
+        if found := sorted(self.options.keys() & options):
+            raise ConfigError(
+                f"the {self._broker} URL has the TLS option {sanitize(self.scrub(found[0]))}, but its connection would "
+                f"not be encrypted; {remedy}, or remove the option"
+            )
 
     def drop_unknown_options(self, known: Collection[str]) -> None:
         """Remove the options that are not in ``known``, with a warning for each."""

@@ -27,7 +27,7 @@ from raftcoord.outbox.adapters import broker_for
 from raftcoord.outbox.messages import OutboxMessage, ensure_tables, find_outbox_table
 from raftcoord.outbox.relay import OutboxRelay
 from raftcoord.outbox.targets.common import format_error
-from raftcoord.outbox.targets.urls import BrokerUrl
+from raftcoord.outbox.targets.urls import NO_DURABILITY_CHECK, BrokerUrl
 from raftcoord.processes.local_process import wait_until
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.bench.measurement import BenchReport
@@ -100,7 +100,7 @@ def bench_outbox(
 
 def _check_broker_url(target: str) -> None:
     """Reject broker URLs that the baseline senders cannot handle, or that name one of the user's topics."""
-    url = BrokerUrl(target, "the broker")
+    url = BrokerUrl(target, "the broker", can_check_durability=True)
     has_topic = url.scheme in ("kafka", "nats") and url.path.strip("/")
     if (
         url.scheme not in SENDERS_BY_SCHEME
@@ -171,6 +171,8 @@ class _OutboxBacklog:
         return time.monotonic() - began
 
     def time_relay_drain(self, target: str, topic: str) -> float:
+        if target.startswith("redis:") and "#" not in target:  # these messages may be lost
+            target += NO_DURABILITY_CHECK
         adapter, stop = broker_for(target), threading.Event()
         try:
             adapter.send(OutboxMessage(0, "first-relay", topic, "k", "1", 0))

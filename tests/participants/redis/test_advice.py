@@ -18,6 +18,7 @@ import pytest
 import redis
 
 from raftcoord import ConfigError, StorageError, TxId, VoteKind, limits, testing
+from raftcoord.outbox import NotDelivered
 from raftcoord.outbox.adapters import broker_for
 from raftcoord.participants.interface import NotPrepared
 from raftcoord.participants.redis import RedisParticipant, VoteNo, connection
@@ -161,7 +162,7 @@ def test_full_cache_stays_writable_without_eviction(
     server.db.set("cached", bytes(1_000_000))
     server.db.config_set("maxmemory", limit := server.db.info()["used_memory"] + 500_000)
     if source == "relay":
-        with closing(broker_for(server.url)) as relay:
+        with closing(broker_for(server.url)) as relay, pytest.raises(NotDelivered):
             relay.send(message())
     advice = caplog.text if source == "relay" else refusal(server)
     assert re.search(r"start command if it has \w+ options?", advice)  # an option overrides the rewritten file
