@@ -4,12 +4,11 @@ A child inherits SQLite's record of its file locks, but not the locks. Even a ne
 record. Another process can then delete the -wal file, and with it the commits that the child has acknowledged.
 
 An idle participant therefore closes its connections before a fork, and reconnects on demand. A fork does not wait for
-a busy one, because the user's function may be waiting for the child. If that child uses the file, it logs a warning.
+a busy one, because the user's function may be waiting for the child. That child refuses to use the file.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 from collections.abc import Iterator
@@ -20,9 +19,7 @@ from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
 from raftcoord._internal import portable
-from raftcoord._internal.log_once import warn_once
-
-_log: Final = logging.getLogger("raftcoord.participants")
+from raftcoord.errors import ConfigError
 
 
 class Owner(Protocol):
@@ -40,7 +37,7 @@ class _File:
     opened_by: int | None = None
     """The id of the process that has opened the connections, or None while they are closed."""
     checked_by: int | None = None
-    """The id of the process that has searched for inherited connections. Only a fork can add one."""
+    """The id of the process that has found no inherited connection. Only a fork can add one."""
 
 
 _files: Final[WeakKeyDictionary[Owner, _File]] = WeakKeyDictionary()
@@ -75,23 +72,25 @@ def record_close(owner: Owner) -> None:
 
 @contextmanager
 def using(owner: Owner) -> Iterator[None]:
-    """Keep the connections of ``owner`` open in the block. Warn if this process has inherited one to the same file."""
+    """Keep the connections of ``owner`` open in the block.
+
+    Raises ConfigError if this process has inherited a connection to the same file.
+    """
     pid = os.getpid()
     file = _files[owner]
     with _lock:
-        is_inherited_here = file.checked_by != pid and any(
+        if file.checked_by != pid and any(
             each.real_path == file.real_path and each.opened_by not in (pid, None) for each in _files.values()
-        )
+        ):
+            raise ConfigError(
+                f"{file.real_path} was open when this process was forked, so SQLite cannot lock it, and could lose "
+                "commits. Nothing was written. Create the participant only after the fork, in the process that "
+                "serves it"
+            )
         file.checked_by = pid
         file.opened_by = file.opened_by or pid
         file.users += 1
     try:
-        if is_inherited_here:
-            warn_once(
-                _log,
-                f"{file.real_path} was open when this process was forked, so SQLite cannot lock it, and commits can be "
-                "lost. Create the participant only after the fork, in the process that serves it",
-            )
         yield
     finally:
         with _lock:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import multiprocessing
 import os
 import sqlite3
@@ -15,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from raftcoord.errors import ConfigError
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import TxId
@@ -161,22 +161,36 @@ def fork_and_rename_directory() -> int:
     return read_balance()
 
 
-def count_warnings(story: str) -> int:
-    logging.basicConfig(filename="log")
+def count_refusals(story: str) -> int:
+    """Return how many of a child's two requests are refused."""
+
+    def try_twice(function: Callable[..., Any], *arguments: Any) -> None:
+        for _ in range(2):
+            try:
+                function(*arguments)
+            except ConfigError as error:
+                with Path("log").open("a") as log:
+                    print(error, file=log)
+
+    Path("log").touch()
     payload = [{"op": "set", "key": "bob", "amount": 1}]
     if story == "inherited bank":
-        in_child(deposit, SqliteParticipant("bank.db"), payload)
+        in_child(try_twice, deposit, SqliteParticipant("bank.db"), payload)
     elif story == "inherited connection":
         account = Account("bob", URL)
-        account._sessions.retry(lambda _: in_child(in_thread, account.identity))
+        account._sessions.retry(lambda _: in_child(try_twice, in_thread, deposit, account))
+        assert read_balance() == 0
+    elif story == "new participant":
+        account = Account("bob", URL)
+        account._sessions.retry(lambda _: in_child(try_twice, Account, "bob", URL))
     elif story == "later fork":
         account = Account("bob", URL)
         account._sessions.retry(lambda _: in_child())
-        in_child(deposit, account)
+        in_child(try_twice, deposit, account)
     else:
         SqliteParticipant("bank.db").close()
         in_child(lambda: deposit(SqliteParticipant("bank.db"), payload))
-        in_child(deposit, Account("bob", URL))
+        in_child(try_twice, deposit, Account("bob", URL))
     return Path("log").read_text().count("after the fork")
 
 
@@ -200,8 +214,11 @@ def test_commits_of_the_parent_survive_the_exit_of_a_child_after_an_error(in_new
     assert in_new_process(close_inherited_connection_late, "error") == 11
 
 
-@pytest.mark.parametrize(
-    ("story", "warnings"), [("inherited bank", 1), ("inherited connection", 1), ("later fork", 0), ("safe", 0)]
-)
-def test_child_warns_if_it_uses_a_file_that_was_open(in_new_process: NewProcess, story: str, warnings: int) -> None:
-    assert in_new_process(count_warnings, story) == warnings
+@pytest.mark.parametrize("story", ["inherited bank", "inherited connection", "new participant"])
+def test_child_refuses_a_file_that_was_open(in_new_process: NewProcess, story: str) -> None:
+    assert in_new_process(count_refusals, story) == 2
+
+
+@pytest.mark.parametrize("story", ["later fork", "safe"])
+def test_child_uses_a_file_that_was_idle_or_closed(in_new_process: NewProcess, story: str) -> None:
+    assert in_new_process(count_refusals, story) == 0
