@@ -103,16 +103,24 @@ class LocalSupervisor:
         threading.Thread(target=self._run, name="raftcoord supervisor", daemon=True).start()
 
     def close(self) -> None:
-        """Stop supervising. This method does not block, and the processes keep running."""
+        """Stop supervising. The processes keep running. If the program used locks, this method can block briefly."""
         self._closed = True
         with suppress(RuntimeError):
             self._wake.release()
+        if self._sharing is not None:
+            self._sharing.close()
 
     def on_lock_use(self) -> None:
-        """Record that the program uses locks, and so depends on the ledger. This method does not block."""
-        if self._sharing is not None and not self._sharing.needs_ledger:
+        """Record that the program uses locks, and so depends on the ledger.
+
+        Raises ConfigError if another local node could grant the same locks. The first call can block briefly.
+        """
+        if self._sharing is None:
+            return
+        if not self._sharing.needs_ledger:
             self._sharing.on_lock_use()
             self._next_database_check = 0.0
+        self._sharing.require_sole_lock_node()
 
     def advice(self) -> str:
         """Return advice for a user whose request could not reach any node."""

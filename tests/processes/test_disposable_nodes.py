@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,13 +12,14 @@ from typing import Any
 import psycopg
 import pytest
 
-from raftcoord import Client
+from raftcoord import Client, ConfigError
 from raftcoord._internal.env import wall_ms
 from raftcoord.admin.doctor import databases as doctor
 from raftcoord.config import Config
 from raftcoord.databases import drivers, local_ledgers, schema
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.processes import commands
+from raftcoord.databases.session import execute
+from raftcoord.processes import commands, sharing
 from raftcoord.processes.autostart import ensure_running
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.sharing import SharedDatabaseMonitor
@@ -52,11 +54,18 @@ def with_marks(url: str) -> str:
     return url
 
 
+def make_database(kind: str, directory: Path, request: pytest.FixtureRequest) -> str:
+    if kind != "sqlite":
+        return request.getfixturevalue(kind).create_database(f"d{secrets.token_hex(6)}")
+    (directory / "a").touch()
+    return f"sqlite:///{directory}/a"
+
+
 def doctor_warns(url: str) -> bool:
     return any("ledgers" in row for row in doctor.check_database(ResourceConfig.from_url("a", url), wall_ms).rows)
 
 
-def test_local_nodes_sharing_one_database_warn_only_if_locks_are_used(
+def test_local_nodes_share_one_database_unless_both_use_locks(
     tmp_path: Path, postgresql: DatabaseServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = with_marks(postgresql.create_database(f"d{secrets.token_hex(6)}"))
@@ -73,23 +82,76 @@ def test_local_nodes_sharing_one_database_warn_only_if_locks_are_used(
         assert len(sql(url, postgresql.database.dialect.owners_query(one.cluster_id()))) == 2
         assert not doctor_warns(url)
         assert "the ledger in" not in caplog.text
-        with one.lock("payout"), two.lock("payout"):
+        with one.lock("payout"):
+            with pytest.raises(ConfigError, match="another local node"), two.lock("payout"):
+                pass
+            with pytest.raises(ConfigError, match="another local node"), two.transaction(locks=["payout"]):
+                pass
             assert "is new, but the database 'a' was used with another one" in caplog.text
             until(lambda: "with another local node" in caplog.text, "a program warns")
         assert doctor_warns(url)
+        with Client.local(tmp_path / "one", {"a": url}) as sibling, sibling.lock("payout"), one.lock("refund"):
+            pass
+        with pytest.raises(ConfigError, match="another local node"):
+            two.lock("payout")
+        one.close()
+        with two.lock("payout") as lock:
+            assert lock.token
+
+
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
+def test_locks_of_a_killed_program_stop_another_node_only_for_a_while(
+    tmp_path: Path, kind: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = with_marks(make_database(kind, tmp_path, request))
+    with closing(drivers.connect(url)) as session:
+        assert local_ledgers.register_lock_user(session, local_ledgers.LockUser(ONE, "killed"), wall_ms()) is None
+    resources = [ResourceConfig.from_url("a", url)]
+    with closing(SharedDatabaseMonitor(write_local_config(tmp_path, 1), resources, lambda: TWO)) as monitor:
+        monitor.check_databases()
+        with pytest.raises(ConfigError, match=f"cluster {ONE}"):
+            monitor.require_sole_lock_node()
+        monkeypatch.setattr(sharing, "wall_ms", lambda: wall_ms() + local_ledgers.RECENT_MS + 1_000)
+        monitor.require_sole_lock_node()
+    with closing(drivers.connect(url)) as session:
+        assert (
+            execute(session, f"SELECT gid FROM {session.dialect.marks} WHERE gid LIKE 'local.%.%'", reads=True).rows
+            == []
+        )
+
+
+def test_lock_user_is_registered_once_its_database_has_a_marker_table(
+    tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_rows() -> set[str]:
+        with closing(sqlite3.connect(tmp_path / "a")) as connection:
+            return {gid for (gid,) in connection.execute("SELECT gid FROM raftcoord_marks WHERE gid LIKE 'local.%'")}
+
+    monkeypatch.setattr(sharing, "RENEW_MS", 50)
+    url = make_database("sqlite", tmp_path, request)
+    resources = [ResourceConfig.from_url("a", url)]
+    with closing(SharedDatabaseMonitor(write_local_config(tmp_path, 1), resources, lambda: ONE)) as monitor:
+        monitor.require_sole_lock_node()
+        with_marks(url)
+        first = until(list_rows)
+        until(lambda: list_rows().isdisjoint(first), "the row is renewed")
+    until(lambda: not list_rows(), "the row is removed")
+
+
+def test_first_lock_is_granted_inside_a_sqlite_transaction(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    url = with_marks(make_database("sqlite", tmp_path, request))
+    with Client.local(tmp_path / "one", {"a": url}) as client, closing(sqlite3.connect(tmp_path / "a")) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        with client.lock("payout") as lock:
+            assert lock.token
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
 def test_local_nodes_sharing_databases_warn_until_one_is_inactive(
     tmp_path: Path, kind: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for name in "ab":
-        (tmp_path / name).touch()
-    url = (
-        f"sqlite:///{tmp_path}/a"
-        if kind == "sqlite"
-        else request.getfixturevalue(kind).create_database(f"d{secrets.token_hex(6)}")
-    )
+    (tmp_path / "b").touch()
+    url = make_database(kind, tmp_path, request)
     both = [ResourceConfig.from_url("a", with_marks(url)), ResourceConfig.from_url("b", f"sqlite:///{tmp_path}/b")]
     config = write_local_config(tmp_path, 1)
     SharedDatabaseMonitor(config, both, lambda: ONE).check_databases(is_new=True)
