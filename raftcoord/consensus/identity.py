@@ -414,7 +414,10 @@ class Identities:
             self._unsaved[name] = intro.identity
             self._on_change()
         elif known != intro.identity:
-            way = "restore its data directory, or create the cluster again from empty ones"
+            way = (
+                "restore its data directory. Only if the cluster has never decided a transaction, move all data "
+                "directories away and create the cluster again"
+            )
             raise _make_identity_error(name, intro.identity, known, way)
 
     def _check_against_members(self, intro: Introduction, members: Members) -> None:
