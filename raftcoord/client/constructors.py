@@ -153,6 +153,8 @@ class Constructors:
         )
         client._settings.learned.seed(read)
         client._configure_home(databases, home, validate_worker_threads(worker, worker_threads), undo_after, key_ttl)
+        # The option in cluster.yaml also holds if the application has its own URL, so that the doctor is right.
+        client._settings.lossy_resources |= {each.name for each in read.resources if not each.checks_durability()}
         return cls._wrap(client)
 
     @classmethod

@@ -19,6 +19,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal.log_once import warn_once
 from raftcoord._internal.urls import Url
+from raftcoord.databases import durability
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -126,6 +127,6 @@ def _identify(url: str) -> object:
     url, place = resource.url(), resource.database().place
     if not place.has_login:
         raise ConfigError("connect_with needs the URL of a database server, because a file has no login")
-    ignored = ("password", "charset")  # Flask-SQLAlchemy adds a charset to a MySQL URL
+    ignored = ("password", "charset", durability.OPTION)  # Flask-SQLAlchemy adds a charset to a MySQL URL
     options = frozenset(each for each in place.split(url)[1].items() if each[0] not in ignored)
     return Url.parse(url).user, frozenset(place.locations(url)), options

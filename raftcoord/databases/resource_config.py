@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from urllib.parse import quote, urlencode
 from raftcoord._internal.sanitize import may_contain_password
 from raftcoord._internal.strict_yaml import escape, expand, has_variable
 from raftcoord._internal.urls import Url, expand_url
-from raftcoord.databases import registry
+from raftcoord.databases import durability, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.urls import format_login
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -88,6 +89,7 @@ class ResourceConfig:
         try:
             url = substitute(self.written, os.environ if environ is None else environ)
             what, absolute = _validate_url(url, self.directory)
+            durability.is_checked(absolute)  # validates the option
         except ConfigError as error:
             raise self._config_error(str(error)) from None
         if what:
@@ -95,6 +97,14 @@ class ResourceConfig:
                 f"the URL of {self.noun} {self.name!r} {what}; expected {registry.format_example_urls()}"
             )
         return absolute
+
+    def checks_durability(self) -> bool:
+        """Return False if the URL accepts a server that can lose commits. This needs none of its variables."""
+        with suppress(ConfigError):
+            return durability.is_checked(self.url())
+        with suppress(ConfigError):
+            return durability.is_checked(self.written)
+        return True
 
     def shown(self, environ: Mapping[str, str] | None = None) -> str:
         """Describe the database's type and location for messages, without credentials. Raises ConfigError."""

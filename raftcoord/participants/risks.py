@@ -1,8 +1,8 @@
 """Finds the risks in a participant's database, for its start and for the audit.
 
-Settings that can lose commits, and publications that the participant's tables can stop, get a warning. A refusal would
-break correct programs: a provider's storage can make a setting unnecessary, and a publication can feed change capture,
-which needs no tables. Tables without transactions stop the start, unless the participant's class declares them.
+Publications that the participant's tables can stop get a warning. A refusal would break correct programs, because a
+publication can feed change capture, which needs no tables. Tables without transactions stop the start, unless the
+participant's class declares them. durability.py refuses votes while the server's settings can lose commits.
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ from collections.abc import Collection
 from typing import Final
 
 from raftcoord._internal.log_once import warn_once
+from raftcoord.databases.durability import format_remedy
 from raftcoord.databases.programs import Finding, SqlError, to_text
 from raftcoord.databases.server_checks import ServerChecks
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
+from raftcoord.participants.durability import HOW_TO_ACCEPT
 from raftcoord.participants.records import table_sql
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -27,9 +29,11 @@ def find_unsafe_settings(session: DriverSession) -> list[Finding]:
     if not isinstance(checks, ServerChecks):
         return []
     try:
-        return session.run(checks.check_durability())
+        settings = session.run(checks.check_durability())
     except SqlError:
         return []
+    consequence = "The participant refuses new votes, unless it accepts that risk"
+    return [Finding(f"{each.what}. {consequence}", format_remedy([each], HOW_TO_ACCEPT), False) for each in settings]
 
 
 def find_publications(session: DriverSession) -> list[Finding]:
@@ -82,13 +86,10 @@ def refuse_nontransactional_tables(name: str, session: DriverSession, declared: 
         raise ConfigError(f"participant {name} cannot start: {finding.what}. To fix it: {finding.fix}")
 
 
-def warn_at_start(name: str, session: DriverSession, *, is_first_start: bool) -> None:
-    """Log the risks in the database of participant ``name``.
+def warn_of_publications(name: str, session: DriverSession) -> None:
+    """Log the publications that include the tables of participant ``name``.
 
-    Only the first start reports publications, because the publisher cannot detect that the advice was followed.
+    Only its first start calls this, because the publisher cannot detect that the advice was followed.
     """
-    found = find_unsafe_settings(session)
-    if is_first_start:
-        found += find_publications(session)
-    for finding in found:
+    for finding in find_publications(session):
         warn_once(_log, f"in the database of participant {name}, {finding.what}. To fix it: {finding.fix}")

@@ -37,6 +37,8 @@ def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
     If RAFTCOORD_URL is ``none``, no node starts, and the limits of production apply: whatever needs a node raises
     ConfigError, including ``serve``, ``addresses`` and ``unreachable``. Other values of the variable are ignored.
 
+    The databases may have settings that lose commits in a crash, such as ``fsync = off``.
+
     Args:
         resources: Database URLs by resource name. The cluster creates the marker table in each database, and runs a
             resolver that finishes abandoned branches. SQLite files must already exist.

@@ -81,7 +81,8 @@ def list_child_pids(parent: int) -> list[int]:
 class DatabaseServer:
     """A temporary database server of kind ``name``. Raises ServerNotInstalled.
 
-    ``durable`` enables fsync, which is slower but needed for crash tests. ``settings`` holds server options, such as
+    ``durable`` keeps its files on a disk, which is slower. Otherwise they are in memory if there is room. The server
+    syncs its commits either way, so it passes the check of durability. ``settings`` holds server options, such as
     max_connections.
     """
 
@@ -96,7 +97,7 @@ class DatabaseServer:
         )
         self._process: subprocess.Popen[bytes] | None = None
         try:
-            self.recipe = kind.recipe(self.directory, self.port, durable, settings or {})
+            self.recipe = kind.recipe(self.directory, self.port, settings or {})
             self.recipe.prepare(self._run)
         except BaseException:
             shutil.rmtree(self.directory, ignore_errors=True)

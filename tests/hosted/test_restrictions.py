@@ -148,7 +148,7 @@ def test_database_can_sleep_between_orders_and_single_worker_runs(
 
 @pytest.mark.parametrize(
     ("restriction", "remedy"),
-    [("fsync is off", "ask the provider"), ("max_prepared_transactions is 0", "write to one database")],
+    [("fsync is off", "if your provider confirms"), ("max_prepared_transactions is 0", "write to one database")],
 )
 def test_doctor_passes_and_gives_a_remedy_for_a_fixed_setting(
     restriction: str, remedy: str, hosted: DatabaseServer, monkeypatch: pytest.MonkeyPatch

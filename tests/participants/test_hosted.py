@@ -35,17 +35,12 @@ def bank(postgresql: DatabaseServer) -> Iterator[PostgreSqlBank]:
         yield made
 
 
-def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Return the log, except the warning that the tests' server does not sync its commits."""
-    return [message for message in caplog.messages if "fsync is off" not in message]
-
-
 def test_new_tables_are_closed_to_anonymous_visitors(bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture) -> None:
     bank.sql("CREATE ROLE web_anon; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO web_anon")
     with closing(Seats("seats", bank.url)) as seats:
         assert seats.prepare(TxId.new(), {})
     assert not bank.sql("SELECT 1 FROM information_schema.table_privileges WHERE grantee = 'web_anon'")
-    assert not list_warnings(caplog)
+    assert not caplog.messages
 
 
 def test_advice_closes_open_tables(bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture) -> None:
@@ -61,7 +56,7 @@ def test_advice_closes_open_tables(bank: PostgreSqlBank, caplog: pytest.LogCaptu
     with closing(Seats("seats", url)) as seats, psycopg.connect(url, autocommit=True) as connection:
         assert seats.prepare(txid, {})
         assert bank.sql(granted)
-        (message,) = list_warnings(caplog)
+        (message,) = caplog.messages
         connection.execute(message[message.index("REVOKE") :])
         assert not bank.sql(granted)
         seats.commit(txid)

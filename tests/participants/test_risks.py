@@ -1,8 +1,9 @@
-"""A participant's start and the audit warn of settings that lose commits, and of publications. Neither fails."""
+"""The advice about a participant's lossy settings and publications works, and the audit warns of both."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -14,13 +15,15 @@ from click.testing import CliRunner, Result
 from raftcoord import testing
 from raftcoord._internal.log_once import warn_once
 from raftcoord.databases import drivers
+from raftcoord.databases.mariadb.durability import MAY_BE_LOSSY
 from raftcoord.databases.mariadb.server import BINLOG_SETTINGS
 from raftcoord.databases.session import execute
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 from raftcoord_cli.main import main
-from tests.admin.doctor.wallets import Wallet, WalletStep, read_rows
+from tests.admin.doctor.wallets import Wallet, read_rows
 from tests.databases.banks import PostgreSqlBank, new_database
+from tests.support.lossy import lossy
 from tests.support.until import until
 
 HIDE_FSYNC = """CREATE FUNCTION public.current_setting(name text) RETURNS text LANGUAGE plpgsql AS $$ BEGIN
@@ -42,7 +45,7 @@ def running(kind: str, settings: dict[str, str]) -> Iterator[DatabaseServer]:
 @pytest.fixture(scope="module")
 def publisher() -> Iterator[DatabaseServer]:
     """A PostgreSQL with safe settings, which can have subscribers."""
-    with running("postgresql", {"fsync": "on", "wal_level": "logical"}) as server:
+    with running("postgresql", {"wal_level": "logical"}) as server:
         yield server
 
 
@@ -53,14 +56,22 @@ def sql(url: str, *statements: str) -> None:
 
 
 def start(url: str, caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Start a participant as a new process would, commit a branch, and return the log."""
+    """Start a participant as a new process would, commit a branch unless it refuses, and return the log."""
     warn_once.cache_clear()
     caplog.clear()
     with closing(Wallet("bank", url)) as bank:
         txid = TxId.new()
-        assert bank.prepare(txid, "order")
-        bank.commit(txid)
+        if bank.prepare(txid, "order"):
+            bank.commit(txid)
+        else:
+            assert caplog.messages
     return caplog.messages
+
+
+def may_be_lossy(url: str) -> bool:
+    """Return the result of the test that a resource's prepare runs."""
+    with closing(drivers.connect(url)) as session:
+        return bool(execute(session, f"SELECT {MAY_BE_LOSSY}", reads=True).rows[0][0])
 
 
 def audit(url: str) -> tuple[Result, dict[str, Any]]:
@@ -74,36 +85,12 @@ def audit(url: str) -> tuple[Result, dict[str, Any]]:
     return as_text, json.loads(as_json.stdout)
 
 
-@pytest.mark.parametrize("participant", [Wallet, WalletStep])
-@pytest.mark.parametrize(
-    ("kind", "setting"),
-    [
-        ("postgresql", "fsync is off"),
-        ("mariadb", "innodb_flush_log_at_trx_commit is 2"),
-        pytest.param("mysql", "innodb_flush_log_at_trx_commit is 2", marks=pytest.mark.nightly),
-    ],
-)
-def test_start_warns_of_an_unsafe_setting_once(
-    kind: str,
-    setting: str,
-    participant: type[Wallet | WalletStep],
-    request: pytest.FixtureRequest,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    url = request.getfixturevalue(kind).create_database(new_database())
-    participant("bank", url).close()
-    participant("bank", url).close()
-    (record,) = caplog.records
-    assert record.levelname == "WARNING"
-    assert f"participant bank, {setting}" in record.getMessage()
-
-
 def test_sqlite_has_no_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     assert start(f"sqlite:///{tmp_path}/bank.db", caplog) == []
 
 
 @pytest.mark.slow("starts a server")
-def test_advice_ends_the_postgresql_warning(publisher: DatabaseServer, caplog: pytest.LogCaptureFixture) -> None:
+def test_advice_ends_the_postgresql_refusal(publisher: DatabaseServer, caplog: pytest.LogCaptureFixture) -> None:
     url = publisher.create_database(name := new_database())
     sql(url, f"ALTER DATABASE {name} SET synchronous_commit = off")  # the participant overrides it
     assert start(url, caplog) == []
@@ -116,17 +103,20 @@ def test_advice_ends_the_postgresql_warning(publisher: DatabaseServer, caplog: p
 
 @pytest.mark.slow("starts a server")
 @pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.nightly)])
-def test_advice_ends_the_warnings_with_a_binary_log(kind: str, caplog: pytest.LogCaptureFixture) -> None:
-    with running(kind, {**BINLOG_SETTINGS, "sync-binlog": "0"}) as server:
+def test_advice_ends_the_refusal_with_a_binary_log(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    with running(kind, {**BINLOG_SETTINGS, "sync-binlog": "0", "innodb-flush-log-at-trx-commit": "2"}) as server:
         url = server.create_database("bank")
-        flush, binlog = start(url, caplog)
-        assert "innodb_flush_log_at_trx_commit is 2" in flush
-        assert "sync_binlog is 0" in binlog
-        sql(url, *(each.partition("To fix it: ")[2].partition(",")[0] for each in (flush, binlog)))
+        (message,) = start(url, caplog)
+        assert "innodb_flush_log_at_trx_commit is 2" in message
+        assert "sync_binlog is 0" in message
+        for fix in re.findall("SET GLOBAL [^,]+", message):
+            assert may_be_lossy(url)
+            sql(url, fix)
         assert start(url, caplog) == []  # the doctor warns a resource on this MariaDB of XA's crash recovery
+        assert not may_be_lossy(url)
 
         sql(url, "SET GLOBAL innodb_flush_log_at_trx_commit = 3")  # MySQL changes it to 2
-        assert start(url, caplog) == ([] if kind == "mariadb" else [flush])
+        assert bool(start(url, caplog)) == may_be_lossy(url) == (kind == "mysql")
 
 
 @pytest.mark.slow("starts two servers")
@@ -180,12 +170,13 @@ def test_publication_of_other_tables_has_no_warning(
 
 
 @pytest.mark.cluster
-def test_audit_warns_and_succeeds(postgresql: DatabaseServer) -> None:
-    with closing(PostgreSqlBank(postgresql, marks=False)) as bank:
+def test_audit_warns_and_succeeds(own_postgresql: DatabaseServer) -> None:
+    with closing(PostgreSqlBank(own_postgresql, marks=False)) as bank, lossy(own_postgresql):
         bank.sql("CREATE PUBLICATION reports FOR ALL TABLES")
         done, summary = audit(bank.url)
     setting, publication = summary["warnings"]
     assert "fsync is off" in setting["what"]
+    assert "check_durability = False" in setting["fix"]
     assert "publication reports" in publication["what"]
     for each in (setting, publication):
         assert f"warning: {each['participant']}: {each['what']}\n    to fix it: {each['fix']}\n" in done.stderr

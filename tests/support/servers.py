@@ -62,7 +62,7 @@ class StartedElsewhere(DatabaseServer):
         self.database = registry.get_database(name)
         assert self.database.server is not None
         self.port, self.directory, self._process = port, Path(directory), None
-        self.recipe = self.database.server.recipe(self.directory, port, False, {})
+        self.recipe = self.database.server.recipe(self.directory, port, {})
 
 
 class SharedServers:

@@ -19,6 +19,7 @@ from raftcoord.api.problems import make_work_problem
 from raftcoord.databases import local_ledgers
 from raftcoord.databases.database import ConnectionLimit
 from raftcoord.databases.drivers import connect
+from raftcoord.databases.durability import is_checked, judge_settings
 from raftcoord.databases.mariadb.checks import NO_XA
 from raftcoord.databases.postgresql.checks import PREPARE_DISABLED
 from raftcoord.databases.programs import (
@@ -127,7 +128,7 @@ def _run_checks(
         rows += _check_sqlite_file(subject, path)
     fix = "correct or remove the option in cluster.yaml"
     rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
-    findings = session.run(checks.check())
+    findings = judge_settings(session.run(checks.check()), checks_durability=is_checked(url), has_nodes=has_nodes)
     if not has_nodes and PREPARE_DISABLED in findings:
         what = f"{PREPARE_DISABLED.what}, which is enough without nodes, but rules out two-phase commit"
         rows.append(Row(subject, "two-phase", Severity.WARNING, what, f"before you add nodes, {PREPARE_DISABLED.fix}"))

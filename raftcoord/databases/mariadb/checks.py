@@ -17,6 +17,12 @@ from raftcoord.databases.mariadb.dialect import (
     quote_account,
     quote_name,
 )
+from raftcoord.databases.mariadb.durability import (
+    is_binlog_in_innodb,
+    is_setting_enabled,
+    list_lossy_settings,
+    read_lossy_settings,
+)
 from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, to_text
 from raftcoord.databases.server_checks import (
     DEAD_SESSION_RISK,
@@ -47,8 +53,6 @@ _SETTINGS_QUERY: Final = (
     "'legacy_xa_rollback_at_disconnect', 'tcp_keepalive_time', 'tcp_keepalive_interval', 'tcp_keepalive_probes', "
     "'wait_timeout')"
 )
-_DURABLE_FLUSH_VALUES: Final = ("1", "3")
-"""The values of innodb_flush_log_at_trx_commit that sync each commit. Only MariaDB has 3; MySQL changes it to 2."""
 _DETACHED_TRANSACTIONS_QUERY: Final = (
     "SELECT trx_id FROM information_schema.innodb_trx WHERE trx_mysql_thread_id = 0 AND trx_state = 'RUNNING' "
     "AND trx_rows_modified > 0"
@@ -92,11 +96,11 @@ class MariaDbChecks(ServerChecks):
     def check(self) -> SqlProgram[list[Finding]]:
         settings = yield from _read_settings()
         version = settings.get("version", "")
-        found = list(_check_version(version, _is_setting_enabled(settings, "log_bin")))
-        if _is_setting_enabled(settings, "wsrep_on"):
+        found = list(_check_version(version, is_setting_enabled(settings, "log_bin")))
+        if is_setting_enabled(settings, "wsrep_on"):
             what = "the server is a node of a Galera cluster (wsrep_on), which does not replicate XA transactions"
             found.append(Finding(what, "specify a server without Galera in the resource's URL", True))
-        if _is_setting_enabled(settings, "read_only"):
+        if is_setting_enabled(settings, "read_only"):
             fix = (
                 "use the current primary's host in the resource's URL. Switch read_only off only if this server is "
                 "that primary: writes to a replica or a former primary are missing from the other servers"
@@ -106,7 +110,7 @@ class MariaDbChecks(ServerChecks):
         if any(str(value) != "0" for _, value in running.rows):
             what = "the server is a replica: ending a branch there would stop its replication"
             found.append(Finding(what, "use the primary's host in the resource's URL", True))
-        if _is_setting_enabled(settings, "legacy_xa_rollback_at_disconnect"):
+        if is_setting_enabled(settings, "legacy_xa_rollback_at_disconnect"):
             what = (
                 "legacy_xa_rollback_at_disconnect is on: a prepared branch is rolled back when its program disconnects"
             )
@@ -122,15 +126,14 @@ class MariaDbChecks(ServerChecks):
             found.append(Finding(what, (yield from _build_grant("XA_RECOVER_ADMIN ON *.*")), True))
         else:
             found += yield from _check_unlisted_transactions()
-        found += _check_durability(settings)
-        if _is_setting_enabled(settings, "log_bin"):
+        found += list_lossy_settings(settings)
+        if is_setting_enabled(settings, "log_bin"):
             found += _check_xa_replication(settings)
             found += yield from _check_binlog_filters()
         return found
 
     def check_durability(self) -> SqlProgram[list[Finding]]:
-        settings = yield from _read_settings()
-        return list(_check_durability(settings))
+        return read_lossy_settings()
 
     def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
         ((server, account, own_id, most, of_user),) = (
@@ -211,7 +214,7 @@ def _read_settings() -> SqlProgram[dict[str, str]]:
 def _is_disconnect_safe(settings: dict[str, str]) -> bool:
     """Return whether a prepared branch survives the end of its session."""
     is_outdated = any(each.fatal for each in _check_version(settings.get("version", ""), binlog=False))
-    return not is_outdated and not _is_setting_enabled(settings, "legacy_xa_rollback_at_disconnect")
+    return not is_outdated and not is_setting_enabled(settings, "legacy_xa_rollback_at_disconnect")
 
 
 def _to_str(value: object) -> str:
@@ -315,28 +318,9 @@ def _build_grant(what: str = "") -> SqlProgram[str]:
     return f"GRANT {what} TO {quote_account(account)}"
 
 
-def _check_durability(settings: dict[str, str]) -> Iterator[Finding]:
-    flush = settings.get("innodb_flush_log_at_trx_commit", "1")
-    if flush not in _DURABLE_FLUSH_VALUES:
-        what = f"innodb_flush_log_at_trx_commit is {flush}: a crash loses prepared and committed transactions"
-        yield Finding(what, "SET GLOBAL innodb_flush_log_at_trx_commit = 1, and in my.cnf", False)
-    if settings.get("innodb_flush_method", "").lower() == "nosync":
-        what = "innodb_flush_method is nosync: a power failure loses prepared and committed transactions"
-        yield Finding(what, "remove innodb_flush_method from my.cnf and restart the server", False)
-    has_binlog_files = _is_setting_enabled(settings, "log_bin") and not _is_binlog_in_innodb(settings)
-    if has_binlog_files and (sync := settings.get("sync_binlog", "1")) != "1":
-        # With a flush setting of 3, InnoDB keeps the commits, but the replicas never receive them.
-        what = f"the binary log is on and sync_binlog is {sync}: a power failure may lose commits, here or on replicas"
-        yield Finding(what, "SET GLOBAL sync_binlog = 1, and in my.cnf", False)
-
-
-def _is_binlog_in_innodb(settings: dict[str, str]) -> bool:
-    return settings.get("binlog_storage_engine", "").lower() == "innodb"
-
-
 def _check_xa_replication(settings: dict[str, str]) -> Iterator[Finding]:
     """Yield the settings of an enabled binary log that do not replicate XA transactions correctly."""
-    if _is_binlog_in_innodb(settings):
+    if is_binlog_in_innodb(settings):
         what = "binlog_storage_engine is innodb, which does not replicate prepared branches: a failover loses them"
         fix = (
             "stop all writes and let the replicas catch up, because the server starts a new binary log; then remove "
@@ -370,10 +354,6 @@ def _check_binlog_filters() -> SqlProgram[list[Finding]]:
             return [Finding(what, fix, False)]
         break
     return []
-
-
-def _is_setting_enabled(settings: dict[str, str], name: str) -> bool:
-    return settings.get(name, "OFF").upper() not in ("OFF", "0", "")
 
 
 def _check_version(version: str, binlog: bool) -> Iterator[Finding]:

@@ -37,7 +37,7 @@ class MariaDbRecipe:
 
     stop_signal = signal.SIGTERM
 
-    def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
+    def __init__(self, directory: Path, port: int, settings: Mapping[str, str]) -> None:
         self.binary, self.install = self._find_binaries()
         self.user = "root" if os.geteuid() == 0 else None
         self.socket = directory / "socket"
@@ -53,7 +53,6 @@ class MariaDbRecipe:
             "innodb-buffer-pool-size": "24M",
             "innodb-log-file-size": "8M",
             "innodb-lock-wait-timeout": 5,
-            "innodb-flush-log-at-trx-commit": 1 if durable else 2,
             **settings,
         }
 
@@ -104,9 +103,9 @@ def find_mysql() -> str:
 class MySqlRecipe(MariaDbRecipe):
     """The ServerRecipe for MySQL."""
 
-    def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
+    def __init__(self, directory: Path, port: int, settings: Mapping[str, str]) -> None:
         own = {"innodb-redo-log-capacity": "16M", "loose-mysqlx": "OFF", "performance-schema": "OFF"}
-        super().__init__(directory, port, durable, {**own, "secure-file-priv": "NULL", **settings})
+        super().__init__(directory, port, {**own, "secure-file-priv": "NULL", **settings})
         del self._settings["innodb-log-file-size"]
 
     def _find_binaries(self) -> tuple[str, str]:

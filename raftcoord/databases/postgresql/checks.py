@@ -13,15 +13,12 @@ from raftcoord.databases.postgresql.dialect import (
     RAISE_MAX_PREPARED_ADVICE,
     RESTART_ORDER,
 )
+from raftcoord.databases.postgresql.durability import list_lossy_settings, read_lossy_settings
 from raftcoord.databases.programs import INIT_COMMAND, Finding, PrepareFinding, SqlError, SqlProgram, Statement, to_text
 from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks, needs_lowering
 
 _USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
-)
-_DURABILITY_ADVICE: Final = (
-    "for a hosted database, ask the provider whether its storage makes this setting unnecessary. On your own server, "
-    "run: ALTER SYSTEM SET {} = on; SELECT pg_reload_conf()"
 )
 PREPARE_DISABLED: Final = PrepareFinding("max_prepared_transactions is 0", MAX_PREPARED_ADVICE, True)
 """A server with this finding still supports reads and one-phase commits."""
@@ -60,7 +57,6 @@ _SETTINGS_QUERY: Final = f"""SELECT current_setting('server_version_num')::int, 
     current_setting('synchronous_standby_names') <> '',
     format('ALTER ROLE %I IN DATABASE %I', session_user, current_database())"""
 """Settings belong to the login, even if it has a default role. Those for one database override all others."""
-_DURABILITY_QUERY: Final = "SELECT current_setting('fsync')::bool, current_setting('full_page_writes')::bool"
 _PRIVILEGES_QUERY: Final = f"""SELECT has_schema_privilege('raftcoord', 'USAGE'), has_table_privilege(c.oid, 'SELECT'),
     has_table_privilege(c.oid, 'INSERT'), has_table_privilege(c.oid, 'DELETE')
     FROM {MARKER_LOOKUP}"""
@@ -141,7 +137,7 @@ class PostgreSqlChecks(ServerChecks):
             found += yield from _check_privileges(user)
         else:
             found.append(Finding("there is no table raftcoord.marks", INIT_COMMAND, True))
-        found += _check_durability(has_fsync=fsync, has_full_page_writes=pages)
+        found += list_lossy_settings(has_fsync=fsync, has_full_page_writes=pages)
         if commits == "off" or (commits == "local" and has_standby):
             loss = "a crash" if commits == "off" else "a failover"
             what = f"synchronous_commit is {commits}: {loss} loses the latest commits that were not prepared"
@@ -149,8 +145,7 @@ class PostgreSqlChecks(ServerChecks):
         return sorted(found, key=lambda finding: not finding.fatal)
 
     def check_durability(self) -> SqlProgram[list[Finding]]:
-        ((fsync, pages),) = (yield Statement(_DURABILITY_QUERY, reads=True, outside=True)).rows
-        return list(_check_durability(has_fsync=fsync, has_full_page_writes=pages))
+        return read_lossy_settings()
 
     def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
         (row,) = (yield Statement(_LIMITS_QUERY, reads=True, outside=True)).rows
@@ -216,15 +211,6 @@ class PostgreSqlChecks(ServerChecks):
     def read_branch_owners(self) -> SqlProgram[dict[str, str]]:
         result = yield Statement("SELECT gid::text, owner::text FROM pg_prepared_xacts", reads=True, outside=True)
         return {str(gid): str(owner) for gid, owner in result.rows}
-
-
-def _check_durability(*, has_fsync: bool, has_full_page_writes: bool) -> Iterator[Finding]:
-    if not has_fsync:
-        what = "fsync is off: a power failure may lose prepared and committed transactions"
-        yield Finding(what, _DURABILITY_ADVICE.format("fsync"), False)
-    if not has_full_page_writes:
-        what = "full_page_writes is off: a power cut in the middle of a write may damage the database"
-        yield Finding(what, _DURABILITY_ADVICE.format("full_page_writes"), False)
 
 
 def _check_privileges(user: str) -> SqlProgram[list[Finding]]:

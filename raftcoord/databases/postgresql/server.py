@@ -56,7 +56,7 @@ class PostgreSqlRecipe:
     stop_signal = getattr(signal, "SIGQUIT", signal.SIGTERM)
     """SIGQUIT shuts down immediately, without a checkpoint, and frees shared memory. Windows has no SIGQUIT."""
 
-    def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
+    def __init__(self, directory: Path, port: int, settings: Mapping[str, str]) -> None:
         self.bin = find()
         self.user = _unprivileged_user() if os.geteuid() == 0 else None
         self._directory = directory
@@ -69,7 +69,6 @@ class PostgreSqlRecipe:
             "max_connections": 64,
             "shared_buffers": "16MB",
             "deadlock_timeout": "100ms",
-            "fsync": "on" if durable else "off",
             **settings,
         }
 

@@ -99,7 +99,7 @@ def app(bank: PostgreSqlBank) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def unprepared() -> Iterator[DatabaseServer]:
-    """A PostgreSQL server with default settings: nothing can be prepared, and fsync is on."""
+    """A PostgreSQL server with default settings: nothing can be prepared."""
     server = DatabaseServer("postgresql", durable=True, settings={"max_prepared_transactions": "0"})
     try:
         server.start()
@@ -140,16 +140,9 @@ def test_missing_marker_table_is_error(unprepared: DatabaseServer) -> None:
     lacking(look(url).rows, "raftcoord.marks")
 
 
-def test_server_without_fsync_is_reported(bank: PostgreSqlBank, unprepared: DatabaseServer) -> None:
-    row = having(look(bank.url).rows, "fsync is off")
-    assert row.verdict is Severity.WARNING
-    lacking(look(unprepared.url()).rows, "fsync is off")
-
-
-def test_healthy_postgresql_warns_only_about_fsync(bank: PostgreSqlBank) -> None:
+def test_healthy_postgresql_has_no_warning(bank: PostgreSqlBank) -> None:
     rows = look(bank.url).rows
-    found = [row.what for row in troubles(rows) if "has bugs with prepared transactions" not in row.what]
-    assert found == [having(rows, "fsync is off").what]
+    assert [row.what for row in troubles(rows) if "has bugs with prepared transactions" not in row.what] == []
     assert "PostgreSQL" in having(rows, REACHABLE).what
 
 
@@ -275,16 +268,8 @@ PREPARE_FOREIGN = {"bank": prepare_somebody_postgresql, "maria": prepare_somebod
 # -- MariaDB ------------------------------------------------------------------------------------------------------
 
 
-def test_healthy_mariadb_warns_only_about_log_flush(maria: MariaDbBank) -> None:
-    rows = look(maria.url).rows
-    row = having(rows, "innodb_flush_log_at_trx_commit is 2")
-    assert troubles(rows) == [row]
-    assert row.verdict is Severity.WARNING
-    maria.sql(row.fix.partition(",")[0])
-    try:
-        assert not troubles(look(maria.url).rows)
-    finally:
-        maria.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 2")
+def test_healthy_mariadb_has_no_warning(maria: MariaDbBank) -> None:
+    assert troubles(look(maria.url).rows) == []
 
 
 def test_mariadb_without_marker_table_is_error(maria: MariaDbBank) -> None:

@@ -308,7 +308,9 @@ def test_idle_participant_holds_no_transaction(shop: Shop) -> None:
 
 
 @pytest.mark.skipif(KIND == "sqlite" or VARIANT == "pooler", reason="it needs a direct connection to a server")
-def test_round_trips(shop: Shop) -> None:
+def test_round_trips(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.participants.durability.INTERVAL_S", float("inf"))
+
     def count(make_target: Callable[[str], Any], change: Function) -> int:
         with closing(CountingProxy(URL)) as proxy:
             participant = shop.create(make_target(proxy.url), reserve=change, confirm=change)
