@@ -215,8 +215,9 @@ def test_redis_without_config_warns_once_about_eviction(
     policy: str, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with running(tmp_path, "--rename-command", "CONFIG", "x", "--maxmemory-policy", policy) as server:
-        with pytest.raises(ConfigError, match="check_durability=False"):
-            Scripted("stock", server.url)
+        with closing(Scripted("stock", server.url)) as participant:
+            assert not participant.prepare(TxId.new(), None)
+        assert "check_durability=False" in caplog.text
         with closing(Scripted("stock", server.url, check_durability=False)) as participant:
             server.db.client_kill_filter(_type="normal")
             assert participant.prepare(TxId.new(), None) == Vote.yes()

@@ -10,7 +10,7 @@ from raftcoord._internal.urls import Url
 from raftcoord.databases.drivers import Connector
 from raftcoord.errors import ConfigError, StorageError
 from raftcoord.outbox.targets.urls import BrokerUrl
-from raftcoord.participants.redis.connection import RedisConnections
+from tests.participants.redis.support import Scripted
 
 
 @pytest.mark.parametrize("scheme", ["postgresql", "mariadb"])
@@ -43,5 +43,5 @@ def test_redis_error_omits_password(password: str, monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(socket, "getaddrinfo", fail_lookup)
     with pytest.raises((ConfigError, StorageError)) as raised:
-        RedisConnections(f"redis://app:{password}@db/0", check_durability=False).run(lambda _: None)
+        Scripted("stock", f"redis://app:{password}@db/0")
     assert "canary" not in str(raised.value).lower()

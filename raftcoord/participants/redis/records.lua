@@ -5,13 +5,28 @@
 local state, prepared, committed, aborted, forgotten, scratch = unpack(KEYS)
 local operations = {}
 
--- Return a branch's state and its text. Without a record, return '' and the greatest deleted txid.
-function operations.find(txid)
-  local text = redis.call('HGET', prepared, txid)
-  if text then return {'prepared', text} end
-  if redis.call('ZSCORE', committed, txid) then return {'committed', ''} end
-  if redis.call('ZSCORE', aborted, txid) then return {'aborted', ''} end
-  return {'', redis.call('GET', forgotten) or ''}
+-- Return a branch's state, or '' if it has no record.
+local function state_of(txid)
+  if redis.call('HEXISTS', prepared, txid) == 1 then return 'prepared' end
+  if redis.call('ZSCORE', committed, txid) then return 'committed' end
+  if redis.call('ZSCORE', aborted, txid) then return 'aborted' end
+  return ''
+end
+
+local function greatest_deleted()
+  return redis.call('GET', forgotten) or ''
+end
+
+-- Return the greatest deleted txid, followed by the state of each branch.
+function operations.states(txids)
+  local found = {greatest_deleted()}
+  for at, txid in ipairs(txids) do found[at + 1] = state_of(txid) end
+  return found
+end
+
+-- Return the text of the first branch, followed by the result of `states`.
+function operations.find(txids)
+  return {redis.call('HGET', prepared, txids[1]) or '', unpack(operations.states(txids))}
 end
 
 function operations.prepared()
@@ -33,7 +48,7 @@ function operations.forget(before_ms, limit)
   for _, finished in ipairs({committed, aborted}) do
     local txids = redis.call('ZRANGE', finished, '-inf', '(' .. before_ms, 'BYSCORE', 'LIMIT', 0, limit)
     if #txids > 0 then
-      local last = redis.call('GET', forgotten) or ''
+      local last = greatest_deleted()
       for _, txid in ipairs(txids) do
         local at = 1 -- Lua's own comparison depends on the server's locale
         while at < #txid and txid:byte(at) == last:byte(at) do at = at + 1 end
@@ -146,10 +161,14 @@ local function try(writes)
   return failure
 end
 
--- Apply all writes or none, if `find` still returns `expected`.
-function operations.apply(txid, expected, writes)
-  local found = operations.find(txid)
-  if found[1] ~= expected[1] or (found[1] == '' and found[2] ~= expected[2]) then return {'conflict'} end
+-- Apply all writes or none, if the branch is unchanged and the `seen` branches have not lost their states.
+function operations.apply(txid, version, seen, writes)
+  local found = state_of(txid)
+  if found ~= version[1] or (found == '' and greatest_deleted() ~= version[2]) then return {'conflict'} end
+  for other, before in pairs(seen) do
+    local now = state_of(other)
+    if now == '' or (now ~= before and before ~= 'prepared') then return {'conflict'} end
+  end
   local failure = try(writes)
   if failure then return {'rejected', unpack(failure)} end
   for _, write in ipairs(writes) do redis.call(unpack(write[1])) end

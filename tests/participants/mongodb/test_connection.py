@@ -17,6 +17,7 @@ from pymongo import monitoring
 from pymongo.errors import OperationFailure
 
 from raftcoord import ConfigError, LocalProtocolError, StorageError, TxId, Vote
+from raftcoord.participants.interface import NotPrepared
 from raftcoord.participants.mongodb import connection, sessions
 from raftcoord.participants.mongodb.connection import _connect
 from raftcoord.processes.ports import find_free_ports
@@ -202,6 +203,8 @@ def test_role_read_write_is_sufficient(tmp_path: Path, monkeypatch: pytest.Monke
             with pymongo.timeout(30):  # the server would abort the transaction after 60 s
                 increment(client.shop)
             survivor.commit(txid)
+            with pytest.raises(NotPrepared):  # this is confirmed by a linearizable read
+                survivor.commit(TxId.new())
             assert (counter(client.shop), survivor.prepared()) == (3, set())
 
 

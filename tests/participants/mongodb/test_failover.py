@@ -29,6 +29,7 @@ def test_yes_survives_a_failover_and_a_rolled_back_prepare_has_no_vote(
         first.initiate(*others)
         url = f"mongodb://{','.join(each.host for each in servers)}/shop?w=1&journal=false"
         participant = stack.enter_context(closing(until(lambda: Scripted("stock", url), seconds=90)))
+        observer = stack.enter_context(closing(Scripted("stock", url)))
         kept, lost = TxId.new(), TxId.new()
         assert participant.vote(increment, kept) == Vote.yes()
 
@@ -41,6 +42,10 @@ def test_yes_survives_a_failover_and_a_rolled_back_prepare_has_no_vote(
                 assert counter(first.db) == 2
             with pytest.raises(StorageError):
                 participant.commit(TxId.new())
+            observer._get_history().expect_commits([TxId.new()])
+            with pytest.raises(StorageError):  # a successor may have that commit
+                observer._verify_history()
+            assert not observer._get_history().has_loss
         first.kill()
         replicate(others, is_on=True)
 

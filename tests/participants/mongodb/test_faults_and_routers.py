@@ -95,6 +95,11 @@ def finish_in_another_instance(first_url: str, second_url: str) -> str:
             txid = TxId.new()
             assert first.vote(increment, txid)
             finish(txid)
+            if finish == second.commit:  # as a node does
+                first._get_history().expect_commits([txid])
+        first._verify_history()
+        second._verify_history()
+        assert second.vote(lambda db: None)
         with pytest.raises(NotPrepared):
             second.commit(TxId.new())
     return f"{counter(db) - start} calls"

@@ -174,6 +174,7 @@ def test_participant_sells_again_after_its_records_are_lost(server: Server, clie
     with ExitStack() as stack:
         stop = stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats"))
         until(lambda: client.submit({"seats": "a1"}, wait="completed").committed)
+        until(lambda: not client.admin.transactions(state="open"), "the ledger has the end of the transaction")
         stop()
         backup = [list(each.find()) for each in records]
         for each in records:

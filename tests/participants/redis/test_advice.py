@@ -21,7 +21,7 @@ from raftcoord import ConfigError, StorageError, TxId, VoteKind, limits, testing
 from raftcoord.outbox import NotDelivered
 from raftcoord.outbox.adapters import broker_for
 from raftcoord.participants.interface import NotPrepared
-from raftcoord.participants.redis import RedisParticipant, VoteNo, connection
+from raftcoord.participants.redis import RedisParticipant, VoteNo, server_check
 from raftcoord.participants.serve import serve_in_thread
 from tests.outbox.targets import message
 from tests.participants.redis.support import Seats, Server
@@ -84,9 +84,13 @@ def start(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 def refusal(server: Server) -> str:
-    with pytest.raises(ConfigError) as raised:
-        Seats("seats", server.url)
-    return str(raised.value)
+    """Return why a new participant refuses to start, or to vote."""
+    try:
+        with closing(Seats("seats", server.url)) as seats:
+            assert seats.prepare(TxId.new(), "a0").kind is VoteKind.NO
+            return seats._describe_durability_risk()
+    except ConfigError as error:
+        return str(error)
 
 
 def follow(advice: str, server: UserServer) -> None:
@@ -122,7 +126,7 @@ def test_switching_on_append_only_file_keeps_data(start: Start, source: str, con
     server.db.config_set("rdb-key-save-delay", 1000)  # a restart that does not wait would interrupt the rewrite
     advice = refusal(server) if source == "error" else section("Change a server that has data")
     assert "empties the server" in advice
-    assert source == "page" or "CONFIG REWRITE" in advice[: limits.REASON_LENGTH_MAX], "a status shortens the error"
+    assert advice.index("appendonlydir") < advice.index("empties the server") < advice.index("`CONFIG SET appendonly")
     follow(advice, server)
     server.crash()
     sell(server.url, "a1")
@@ -148,7 +152,7 @@ def test_guide_does_not_overwrite_snapshot_in_current_directory(start: Start, pa
 
 def test_upgrade_keeps_data_of_server_without_persistence(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     server = start('save ""\n')
-    monkeypatch.setattr(connection, "_VERSION_MIN", 99)
+    monkeypatch.setattr(server_check, "_VERSION_MIN", 99)
     follow(refusal(server), server)
     server.restart()
     assert server.has_data()
@@ -324,6 +328,7 @@ def test_participant_is_replaced_after_its_records_are_lost(start: Start) -> Non
     with testing.cluster() as cluster, cluster.client() as client, ExitStack() as stack:
         stop = stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats", cluster.config))
         until(lambda: client.submit({"seats": "a1"}, wait="completed").committed)
+        until(lambda: not client.admin.transactions(state="open"), "the ledger has the end of the transaction")
         server.db.delete(*server.db.keys("raftcoord:*"))
         stop()
         stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats", cluster.config))

@@ -120,30 +120,10 @@ def test_lost_prepared_branch_is_damage(server: Server, scripted: Scripted) -> N
         until(lambda: str(tx.txid) in str(client.admin.damages()))
 
 
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [("appendfsync", "everysec"), ("no-appendfsync-on-rewrite", "yes"), ("maxmemory-policy", "allkeys-lru")],
-)
-def test_durability_is_checked_at_each_connection(
-    name: str, value: str, server: Server, scripted: Scripted, caplog: pytest.LogCaptureFixture
-) -> None:
-    with configured(server, name, value):
-        with pytest.raises(ConfigError, match=f"{name} is {value}.*`CONFIG SET {name} "):
-            Scripted("stock", server.url)
-        server.db.client_kill_filter(_type="normal")
-        with pytest.raises(StorageError, match=name):
-            scripted.prepare(TxId.new(), None)
-    assert caplog.text.count(f"`CONFIG SET {name}") == 1
-    assert scripted.prepare(TxId.new(), None) == Vote.yes()
-
-
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [("--appendonly no", "CONFIG SET appendonly yes"), ("--rename-command CONFIG x", "refuses CONFIG")],
-)
-def test_durability_check_can_be_disabled(arguments: str, message: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("arguments", ["--appendonly no", "--appendonly no --rename-command CONFIG x"])
+def test_durability_check_can_be_disabled(arguments: str, tmp_path: Path) -> None:
     with running(tmp_path, *arguments.split()) as server:
-        with pytest.raises(ConfigError, match=f"{message}.*check_durability=False"):
+        with pytest.raises(ConfigError, match="check_durability=False"):
             Scripted("stock", server.url)
         with closing(Scripted("stock", server.url, check_durability=False)) as participant:
             assert participant.prepare(TxId.new(), None) == Vote.yes()
@@ -188,14 +168,6 @@ def test_forked_process_opens_its_own_connection(
         patch.setattr(os, "getpid", lambda: 1)
         scripted.prepared()
     assert server.db.info()["total_connections_received"] == before + 1
-
-
-def test_server_is_unavailable_until_first_aof_is_written(tmp_path: Path) -> None:
-    with running(tmp_path, "--appendonly", "no", "--rdb-key-save-delay", "60000000") as server:
-        server.db.set("key", 1)
-        server.db.config_set("appendonly", "yes")
-        with pytest.raises(StorageError, match="first append-only file"):
-            Scripted("stock", server.url)
 
 
 def test_worker_resumes_after_flushed_server_is_restored(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:

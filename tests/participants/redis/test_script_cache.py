@@ -42,19 +42,22 @@ def test_script_can_be_lost_before_any_command(
     sent: list[str] = []
     fault_at = -1
 
-    def send_singly(self: RedisConnection, *commands: Any, send: Any = RedisConnection.pipeline) -> list[Any]:
+    def send_singly(
+        self: RedisConnection, commands: Any, read: Any, send: Any = RedisConnection._send_and_receive
+    ) -> list[Any]:
         responses = []
         for command in commands:
-            if len(sent) == fault_at and fault == "flush":
-                server.db.script_flush()
-            elif len(sent) == fault_at:
-                server.kill()
-                server.start()
-            sent.append(command[0])
-            responses += send(self, command)
+            if command[0] in ("EVAL", "EVALSHA", "MULTI", "EXEC"):
+                if len(sent) == fault_at and fault == "flush":
+                    server.db.script_flush()
+                elif len(sent) == fault_at:
+                    server.kill()
+                    server.start()
+                sent.append(command[0])
+            responses += send(self, [command], read)
         return responses
 
-    monkeypatch.setattr(RedisConnection, "pipeline", send_singly)
+    monkeypatch.setattr(RedisConnection, "_send_and_receive", send_singly)
     for position in range(8):
         order(scripted)
         sent.clear()
