@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,9 +23,11 @@ from raftcoord.core.participant import COPY_ADVICE, TABLE, Action, Ask, BranchSt
 from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
 from raftcoord.participants import votes
 from raftcoord.participants.clusters import SeveralClusters, describe_cluster
+from raftcoord.participants.history import StoreHistory
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
+    BranchLost,
     Commit,
     NotPrepared,
     ParticipantFailed,
@@ -98,6 +100,8 @@ class SqliteParticipant(SeveralClusters):
             tuple[Request, Reply]
         ] = []  # replies from earlier batches, for the next call of run
         self._waiting: dict[TxId, _WaitingPrepare] = {}
+        self._histories: dict[bytes, StoreHistory] = defaultdict(StoreHistory)
+        """Each cluster's history, keyed by its suffix. The file is locked, so it can change only between two starts."""
         try:
             self._load()
             self._file.index_unnormalized_names(key for branch in self._prepared.values() for key in branch.keys)
@@ -261,6 +265,14 @@ class SqliteParticipant(SeveralClusters):
             self._sweeps[self._suffix] += 1
         return tuple(TxId(key[:16]) for key in self._prepared if key[16:] == self._suffix)
 
+    def _get_history(self) -> StoreHistory:
+        return self._histories[self._suffix]
+
+    def _verify_history(self) -> None:
+        self._get_history().verify(
+            lambda txids: {txid: self._branch_state(self._branch_key(txid), 0) for txid in txids}
+        )
+
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         if not self._sweeps:
             self._newest_at_start_ms = None
@@ -359,6 +371,8 @@ class SqliteParticipant(SeveralClusters):
                 self._reply(request, payload_mismatch_vote(txid))
         elif request.deadline_ms <= now_ms:
             self._reply(request, votes.late_vote("nothing was done"))
+        elif refusal := next(filter(None, (each.refusal for each in self._histories.values())), ""):
+            self._reply(request, votes.busy_vote(refusal))
         elif self._locks.acquire(txid, [operation.key for operation in parsed]):
             if not self._evaluate_and_vote(txid, [request], digest, parsed):
                 self._release_locks(txid)
@@ -407,7 +421,8 @@ class SqliteParticipant(SeveralClusters):
             case Action.UNDO | Action.TOMBSTONE:
                 self._mark_finished(txid, Verdict.ABORT, now_ms)
             case Action.NOT_PREPARED:
-                self._reply(request, NotPrepared(table.not_prepared_message(state, txid)))
+                error = BranchLost if state is BranchState.UNKNOWN else NotPrepared
+                self._reply(request, error(table.not_prepared_message(state, txid)))
                 return
             case Action.ALREADY_COMMITTED:
                 self._reply(request, AlreadyCommitted(table.already_committed_message(txid)))

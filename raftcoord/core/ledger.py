@@ -13,6 +13,7 @@ from typing import Final, TypeVar, cast
 
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.cluster_id import ClusterIdTable
+from raftcoord.core.tables.commits import Commits, RecordCommit
 from raftcoord.core.tables.damages import Damage, Damages
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, Decisions, Result
@@ -40,10 +41,11 @@ TABLES: Final[tuple[type[Table], ...]] = (
     LockTable,
     AuditLog,
     ClusterVersion,
+    Commits,
 )
 """All tables in construction order. A table's constructor may use the tables before it."""
 
-_DECISION_COMMANDS: Final = frozenset({Decide, Complete})
+_DECISION_COMMANDS: Final = frozenset({Decide, Complete, RecordCommit})
 _NO_STORED_TABLES: Final[Mapping[str, TableContent]] = {}
 
 
@@ -98,7 +100,7 @@ class Ledger:
         return [self.apply(command, term, index) for command in commands]
 
     def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
-        """Return whether applying these commands now would leave all other tables unchanged."""
+        """Return whether applying these commands now would change only decisions and the branches' latest commits."""
         return not self._locked and _DECISION_COMMANDS.issuperset(map(type, commands))
 
     def change_members(self, members: Members) -> None:

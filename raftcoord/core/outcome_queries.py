@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, infer_cause, presumed_abort_reason
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.participant import FAILING_OUTCOME_SECTION
+from raftcoord.core.tables.damages import Damages
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
 from raftcoord.core.tables.lost_range import RecordLostOutcome
@@ -58,10 +58,11 @@ FORGOTTEN_AFTER_PROPOSAL_REASON: Final = (
 FORGOTTEN_REASON: Final = "older than the horizon: it was finished and forgotten, or was never committed"
 FORGOTTEN_CODE: Final = "forgotten"
 """The code of an ABORTED response to a branch whose transaction is older than the horizon."""
+CHOSEN_REASON: Final = "it was forgotten, and an operator has chosen the outcome of this branch"
 NOT_NAMED_REASON: Final = "the transaction was committed without this branch"
 DAMAGED_REASON: Final = (
-    "it was forgotten, and damage was recorded for this branch, so its outcome can no longer be inferred; compare it "
-    "with the other branches by hand (raftcoord txn ls --heuristic)"
+    "it was forgotten, and damage or a loss was recorded for this branch, so its outcome can no longer be inferred; "
+    "compare it with the other branches, and run `raftcoord txn finish`"
 )
 
 
@@ -165,9 +166,10 @@ def status_for_branch(known: TxnStatus, txid: TxId, branch: str, applied: Applie
     every branch that it names has acknowledged it, and a branch that has acknowledged is no longer prepared
     (core/tables/decisions.py).
 
-    Two cases break that argument, so FORGOTTEN stays FORGOTTEN, and the branch waits for an operator:
+    Three cases break that argument, so FORGOTTEN stays FORGOTTEN until an operator chooses the branch's outcome:
 
     - Damage was recorded for this branch. An operator's word has then replaced the acknowledgement.
+    - The branch's store has lost commits since the transaction began, so the branch may be prepared again.
     - The txid is in the lost range, so its decision may be lost.
 
     A COMMIT that an operator recorded in the lost range names the branches that the operator knew. The lost decision
@@ -175,9 +177,14 @@ def status_for_branch(known: TxnStatus, txid: TxId, branch: str, applied: Applie
     can detect (resolver/sweep.py).
     """
     if known.state is State.FORGOTTEN:
+        damage = applied.ledger.damage(txid, branch)
+        if damage is not None and damage.chosen is not None:
+            if damage.chosen is Verdict.COMMIT:  # a reason would mark it as an outcome in the lost range
+                return TxnStatus(State.COMMITTED, "", "", known.term, known.index)
+            return TxnStatus(State.ABORTED, CHOSEN_REASON, "", known.term, known.index, AbortCause.OTHER)
         if applied.ledger.in_gap(txid):
             return known
-        if applied.ledger.damage(txid, branch) is not None:
+        if damage is not None or txid.ms < applied.ledger[Damages].get_losses(branch).latest_ms:
             return TxnStatus(State.FORGOTTEN, DAMAGED_REASON, "", known.term, known.index)
         return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index, AbortCause.OTHER, FORGOTTEN_CODE)
     if known.state is State.COMMITTED:
@@ -291,8 +298,8 @@ def record_lost_outcome(
             )
         if txid.ms < applied.ledger.horizon_ms:
             raise LocalProtocolError(
-                f"transaction {txid} is older than the retention, so its outcome can no longer be recorded; finish its "
-                f"branches by hand. For a participant's branch, see {FAILING_OUTCOME_SECTION}"
+                f"transaction {txid} is older than the retention, so its outcome can no longer be recorded; finish "
+                "each prepared branch with `raftcoord txn finish`"
             )
         try:
             result: DecideResult = yield Propose(RecordLostOutcome(txid, verdict, branches, who, why, now_ms))

@@ -12,7 +12,7 @@ from raftcoord.api.times import format_timestamp
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.lost_range import RecordLostOutcome
-from raftcoord.types import Verdict
+from raftcoord.types import State, Verdict
 
 
 def _format_acknowledge(request: Any, result: Any, _: Ledger) -> str:
@@ -44,6 +44,11 @@ def _format_close(request: Any, count: int, ledger: Ledger) -> str:
 def _format_record_outcome(request: Any, result: Any, _: Ledger) -> str:
     own = RecordLostOutcome(request.txid, request.verdict, request.branches, request.who, request.why, 0)
     return f"outcome of {request.txid} recorded: {result.state}" if result.reason == own.decision.reason else ""
+
+
+def _format_finish_branch(request: Any, _: Any, ledger: Ledger) -> str:
+    what = f"outcome of branch {request.branch} of {request.txid} chosen: {State(request.verdict)}"
+    return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what
 
 
 def _format_replace(request: Any, result: Any, ledger: Ledger) -> str:
@@ -86,6 +91,7 @@ _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str
     operations.ACKNOWLEDGE_ALL: _format_acknowledge_all,
     operations.CLOSE: _format_close,
     operations.RECORD_OUTCOME: _format_record_outcome,
+    operations.FINISH_BRANCH: _format_finish_branch,
     operations.CHANGE_MEMBERS: _format_member_change,
     operations.LOWER_HORIZON: _format_lower_horizon,
     operations.RAISE_VERSION: _format_raise_version,

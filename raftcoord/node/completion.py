@@ -4,6 +4,9 @@ Acknowledgements are proposed in batches (``Complete``), repeatedly until they a
 branches of a transaction that holds locks have acknowledged, the batch is proposed immediately, because others wait for
 the locks.
 
+Each branch's latest commit is recorded too (tables/commits.py). A participant's is proposed with the batch, so every
+commit is either delivered again or covered by that record.
+
 No request waits for any of this. If an acknowledgement is lost here, the ledger still has the decision as open, so the
 outcome is delivered and acknowledged once more.
 """
@@ -12,18 +15,23 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftcoord.core.tables.commits import RecordCommit
 from raftcoord.core.tables.decisions import Complete, Result
 from raftcoord.core.tables.locks import LockTable
+from raftcoord.core.tables.version import LOSSES_VERSION
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.replication import ReplicatedLedger, try_propose
 from raftcoord.node.timers import Timer, TimerQueue
-from raftcoord.types import TxId
+from raftcoord.types import TxId, Verdict
 
 _DEADLINE_MS: Final = 5_000
 _RETRY_MS: Final = 500
 _URGENT_DELAY_MS: Final = 50
 """The longest batching delay for an acknowledgement that tasks may be waiting for (ms)."""
+
+_RESOURCE_DELAY_MS: Final = 10_000
+"""The batching delay for the latest commits of resources (ms). They matter only after the retention has passed."""
 
 Acks = dict[TxId, set[str]]
 
@@ -41,6 +49,8 @@ class AckBatcher:
         self._is_awaited = False
         """Whether to propose the batch immediately, because it completes a transaction that holds locks."""
         self._is_urgent = False
+        self._participant_commits: dict[str, RecordCommit] = {}
+        self._resource_commits: dict[str, RecordCommit] = {}
 
     @property
     def pending_count(self) -> int:
@@ -68,8 +78,34 @@ class AckBatcher:
         elif self._timer is None or becomes_urgent:
             self._schedule_proposal(self._batch_delay_ms)
 
+    def add_participant_commit(self, txid: TxId, name: str, identity: str) -> None:
+        """Queue the commit that participant ``name`` has just acknowledged as its latest. Call this before ``add``."""
+        binding = self._replica.ledger.participants.get(name)
+        if binding is not None and binding.identity == identity and self._is_recordable_commit(txid, name):
+            self._participant_commits[name] = RecordCommit(name, binding.at_ms, txid)
+
+    def add_resource_commit(self, txid: TxId, name: str) -> None:
+        """Queue the commit that resource ``name`` has just acknowledged as its latest."""
+        if self._is_recordable_commit(txid, name):
+            if not self._resource_commits:
+                self._timers.call_after(_RESOURCE_DELAY_MS, lambda: self._propose_commits(self._resource_commits))
+            self._resource_commits[name] = RecordCommit(name, 0, txid)
+
+    def _is_recordable_commit(self, txid: TxId, branch: str) -> bool:
+        ledger = self._replica.ledger
+        decision = ledger.open_decision(txid)
+        is_open_commit = decision is not None and decision.verdict is Verdict.COMMIT and branch in decision.outstanding
+        return is_open_commit and ledger.version >= LOSSES_VERSION
+
+    def _propose_commits(self, commits: dict[str, RecordCommit]) -> None:
+        """Propose and remove ``commits``. A failed proposal is not repeated, because a later commit replaces it."""
+        for command in commits.values():
+            try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, lambda _: None)
+        commits.clear()
+
     def flush(self) -> bool:
         """Propose a batch without its delay. Return whether the ledger already has every acknowledgement."""
+        self._propose_commits(self._resource_commits)
         if not self._proposing:
             self._propose_batch()
         return not (self._proposing or self._gathered)
@@ -100,6 +136,7 @@ class AckBatcher:
                 self._schedule_proposal(0 if is_due else self._batch_delay_ms)
 
         command = Complete(tuple((txid, tuple(sorted(branches))) for txid, branches in batch.items()))
+        self._propose_commits(self._participant_commits)
         self._proposing = True
         if not try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, on_result):
             self._proposing = False

@@ -26,9 +26,10 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
+from raftcoord.core.losses import is_from_replaced_store
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.repairs import damage_limit_message
-from raftcoord.core.tables.damages import Heuristic
+from raftcoord.core.tables.damages import LOSS_CODE, Heuristic
 from raftcoord.core.tables.decisions import Result
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
@@ -48,6 +49,10 @@ _VERB_BY_VERDICT: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "abort"}
 _ABORT_AFTER_COMMIT: Final = (Verdict.ABORT, "already_committed")
 _DAMAGE_RESPONSES: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMIT}
 _RECORD_DEADLINE_MS: Final = 5_000
+
+
+def _is_damage(verdict: Verdict, failure: DeliveryFailure) -> bool:
+    return failure.is_lost or (verdict, failure.code) in _DAMAGE_RESPONSES
 
 
 class _PendingDelivery:
@@ -328,7 +333,7 @@ class _DeliveryQueue:
             session.failed_outcomes.end()
         elif outcome.failures:
             session.failed_outcomes.add_repeat(self._timers.time())
-        elif (outcome.verdict, failure.code) not in _DAMAGE_RESPONSES:
+        elif not _is_damage(outcome.verdict, failure):
             session.failed_outcomes.add(self._timers.time())
         if self.pending.get(outcome.txid) is not outcome:
             return
@@ -336,6 +341,7 @@ class _DeliveryQueue:
             events = self._delivery.events
             if events.transactions_wanted:
                 events.emit(Acknowledged(outcome.txid, self._name))
+            self._delivery.completion.add_participant_commit(outcome.txid, self._name, session.identity)
             self._delivery.completion.add(outcome.txid, self._name)
             self._complete_delivery(outcome)
         elif attempt == outcome.attempt and outcome.session is not None:
@@ -348,7 +354,7 @@ class _DeliveryQueue:
 
     def _on_failure(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         outcome.failures += 1
-        if (outcome.verdict, error.code) in _DAMAGE_RESPONSES:
+        if _is_damage(outcome.verdict, error):
             self._record_damage(outcome, error)
             backoff_ms: float = self._bounds.damage_retry_ms
         else:
@@ -371,6 +377,8 @@ class _DeliveryQueue:
 
     def _record_damage(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         what = f"told to {_VERB_BY_VERDICT[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
+        if error.is_lost and not is_from_replaced_store(self._delivery.replica, outcome.txid, self._name):
+            what = LOSS_CODE + what
         if not outcome.is_damaged:
             outcome.is_damaged = True
             self.damaged += 1

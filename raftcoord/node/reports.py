@@ -124,7 +124,7 @@ class Reports:
             if self._sessions.is_resource(name):
                 databases += rows
             else:
-                participants += [row for row in rows if row["trouble"] or row["overdue"]]
+                participants += [row for row in rows if row["trouble"] or row["left"] or row["overdue"]]
         return [*databases, *participants[:PARTICIPANT_REPORTS_MAX]]
 
     def list_served(self) -> list[str]:

@@ -12,6 +12,9 @@ A store loses its newest commits first, so a few branches stand for all of them:
 A request reads the expected branches together with its own. If one is missing, the store calls ``verify`` with a read
 that cannot be stale. After a loss, the participant applies outcomes, but refuses new votes. The worker reports the loss
 to the nodes, which record it as damage, and calls ``accept`` when an operator has acknowledged that.
+
+An outcome whose branch is lost gets the error BranchLost instead. The nodes record that as a loss too, unless an
+operator has replaced the store since the decision.
 """
 
 from __future__ import annotations

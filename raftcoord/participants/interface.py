@@ -87,6 +87,10 @@ class NotPrepared(LocalProtocolError):
     """
 
 
+class BranchLost(NotPrepared):
+    """The store has lost the branch, so its outcome cannot be applied. The nodes record a loss; see history.py."""
+
+
 class AlreadyCommitted(LocalProtocolError):
     """``abort`` was called for a transaction that is committed here. Nothing was changed."""
 

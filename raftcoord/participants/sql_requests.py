@@ -40,6 +40,7 @@ from raftcoord.participants.dispatch import Replies
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
+    BranchLost,
     Commit,
     NotPrepared,
     ParticipantFailed,
@@ -60,7 +61,7 @@ from raftcoord.participants.managed import (
 from raftcoord.participants.orm import QueryInterrupted, is_accepted
 from raftcoord.participants.outages import error_chain
 from raftcoord.participants.pending import MissingRow
-from raftcoord.participants.records import Records
+from raftcoord.participants.records import Records, StoreGuard
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import TxId, Vote, VoteKind
@@ -112,12 +113,19 @@ class _BranchRows:
     """Reads the rows of the requests in one local transaction, each at most once.
 
     Another instance may change a row after it was read. The request's write then fails with a transient error.
-    ``expected`` is how many of the requests the transaction will probably serve.
+    ``expected`` is how many of the requests the transaction will probably serve. Each query also checks ``guard``.
     """
 
     def __init__(
-        self, local: LocalTransaction, records: Records, batch: Sequence[Request], retention_ms: int, expected: int
+        self,
+        local: LocalTransaction,
+        records: Records,
+        batch: Sequence[Request],
+        retention_ms: int,
+        expected: int,
+        guard: StoreGuard,
     ) -> None:
+        self.guard = guard
         self.is_alone = len(batch) == 1
         self.first_read_at = math.inf
         """When the first query returned."""
@@ -135,7 +143,8 @@ class _BranchRows:
             count = min(max(self._served, self._expected) + 1, _READ_AHEAD_MAX)  # slow functions end a group early
             txids = [each.txid for each in self._batch[self._served : self._served + count]]
             with self._local.round_trip() as ahead:
-                self._found = self._records.find_all(self._local.session, txids, clock_ms(), self._retention_ms, ahead)
+                session = self._local.session
+                self._found = self._records.find_all(session, txids, clock_ms(), self._retention_ms, ahead, self.guard)
             self._local.discard_snapshot()
             self.first_read_at = min(self.first_read_at, monotonic())
         return self._found[request.txid]
@@ -184,9 +193,14 @@ class SqlRequests(ManagedParticipant):
 
     @property
     def _records(self) -> Records:
+        return self._get_records(self._current_call.cluster)
+
+    def _get_records(self, cluster: str) -> Records:
         records = Records(self._name)
-        cluster = self._current_call.cluster
         return records.for_cluster(cluster) if cluster else records
+
+    def _make_guard(self) -> StoreGuard:
+        return StoreGuard(self._sessions.check.identity, self._get_history().get_expected())
 
     # -- the lock -------------------------------------------------------------------------------------------------
 
@@ -234,9 +248,10 @@ class SqlRequests(ManagedParticipant):
         limit_s = max(map(self._time_limit_s, batch))
         lock = self._choose_lock(batch, limit_s)
         local = LocalTransaction(session, limit_s, self._ended_by, lock, checks_every_call=self._changes_isolation)
+        guard = self._make_guard()
         with session.hold_writes(local.is_rolled_back):
             try:
-                replies = self._commit(local, batch, self._serve_requests(local, batch))
+                replies = self._commit(local, batch, self._serve_requests(local, batch, guard), guard)
             except LockRefused:
                 self._warn_of_long_wait()
                 raise
@@ -279,8 +294,8 @@ class SqlRequests(ManagedParticipant):
                 exc_info=error,
             )
 
-    def _serve_requests(self, local: LocalTransaction, batch: Sequence[Request]) -> Replies:
-        rows = _BranchRows(local, self._records, batch, self._retention_ms, self._last_group_size)
+    def _serve_requests(self, local: LocalTransaction, batch: Sequence[Request], guard: StoreGuard) -> Replies:
+        rows = _BranchRows(local, self._records, batch, self._retention_ms, self._last_group_size, guard)
         replies: Replies = []
         for request in batch:
             try:
@@ -299,7 +314,9 @@ class SqlRequests(ManagedParticipant):
         self._last_group_size = len(replies)
         return replies
 
-    def _commit(self, local: LocalTransaction, batch: Sequence[Request], replies: Replies) -> Replies:
+    def _commit(
+        self, local: LocalTransaction, batch: Sequence[Request], replies: Replies, guard: StoreGuard
+    ) -> Replies:
         """Commit the work of the requests in ``replies``, and return the replies that hold afterwards."""
         session = local.session
         if session.commit_through_orm is not None and not is_accepted(replies[0][1]):
@@ -315,10 +332,14 @@ class SqlRequests(ManagedParticipant):
                 return []
             vote = self._vote_after_violation(error)
             return [(batch[0], MissingRow(vote) if error.code in _FOREIGN_KEY_CODES else vote)]
+        history = self._get_history()
+        seen = [*guard.expected]
         for request in local.kept:
-            if not isinstance(request, Abort):
-                state = BranchState.PREPARED if isinstance(request, Prepare) else BranchState.COMMITTED
-                self._sessions.check.record_commit(self._records, request.txid, state)
+            if isinstance(request, Prepare):
+                history.record_vote(request.txid, seen)
+                seen.append(request.txid)  # one transaction stores the whole group
+            elif isinstance(request, Commit):
+                history.record_commit(request.txid)
         for request, reply in replies:
             if isinstance(reply, Vote) and reply.kind is VoteKind.YES:
                 self._prepared_cache.add(request.txid)
@@ -341,7 +362,9 @@ class SqlRequests(ManagedParticipant):
         is_visible = None
         if is_probably_new:
             with local.round_trip(SAVEPOINT) as ahead:
-                is_visible = self._records.add_if_new(local.session, request.txid, clock_ms(), stored.text, ahead)
+                is_visible = self._records.add_if_new(
+                    local.session, request.txid, clock_ms(), stored.text, ahead, rows.guard
+                )
         if is_visible is None:
             if (vote := self._repeat_vote(local, request, rows)) is not None:
                 return vote
@@ -400,9 +423,13 @@ class SqlRequests(ManagedParticipant):
         """End the branch's row and apply the outcome, unless the branch is not prepared."""
         _, final = outcome_transition(request, BranchState.PREPARED)
         ended = None
-        if rows.is_alone and local.session.at_once:  # otherwise, reading first takes no more round trips
+        # Without ``at_once``, reading first takes no more round trips. With an early snapshot, the write's check of the
+        # identity would lock the participant's row.
+        if rows.is_alone and local.session.at_once and not local.session.has_early_snapshot:
             with local.round_trip(SAVEPOINT) as ahead:
-                ended = self._records.end_and_read(local.session, request.txid, final, clock_ms(), ahead)
+                ended = self._records.end_and_read(
+                    local.session, request.txid, final, clock_ms(), ahead, rows.guard.identity
+                )
         if ended is None:
             state, text = rows.read(request)
             if state is not BranchState.PREPARED:
@@ -424,6 +451,11 @@ class SqlRequests(ManagedParticipant):
             action, after = outcome_transition(request, state)
         except (NotPrepared, AlreadyCommitted) as error:
             return error
+        if state is BranchState.UNKNOWN and self._first_parameter == "txid" and self._has_loss():
+            return BranchLost(
+                f"the step of transaction {request.txid} may have run, but its record may be among the lost commits, "
+                "so undo was not called. Look up the txid at the provider, and undo the call by hand"
+            )
         if action is Action.TOMBSTONE:
             with local.round_trip() as ahead:
                 self._records.add(local.session, request.txid, after, clock_ms(), "", ahead)

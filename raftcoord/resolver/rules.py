@@ -15,8 +15,8 @@ program that prepared a branch normally finishes it within milliseconds.
 
 A branch of a FORGOTTEN transaction may be rolled back. The node decides that (core/outcome_queries.status_for_branch)
 and then answers ABORTED: the ledger forgets a COMMIT only after every branch has acknowledged it, and such a branch is
-not prepared any more. That does not hold after damage, so the node then answers FORGOTTEN and the resolver leaves the
-branch prepared.
+not prepared any more. That does not hold after damage or a loss of commits, so the node then answers FORGOTTEN and the
+resolver leaves the branch prepared.
 """
 
 from __future__ import annotations

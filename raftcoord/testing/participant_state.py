@@ -7,6 +7,8 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.connection_check import ConnectionCheck
 from raftcoord.participants.connections import write
 from raftcoord.participants.database import DatabaseBacked
+from raftcoord.participants.history import StoreHistory
+from raftcoord.participants.records import Records
 
 
 def check_can_reset(participant: object) -> None:
@@ -24,13 +26,17 @@ def reset(participant: object) -> None:
     name = participant._name
 
     def delete_records(session: DriverSession) -> None:
+        Records(name).create(session)  # the test suite may have emptied or dropped all tables
         write(
             session,
             f"DELETE FROM raftcoord_branches WHERE participant = '{name}'",
             f"UPDATE raftcoord_participants SET cluster = '', forgotten = '' WHERE participant = '{name}'",
         )
-        participant._sessions.check = ConnectionCheck(name, session)  # the old one would report lost commits
+        participant._sessions.check = ConnectionCheck(name, session, participant._list_histories)
 
+    for part in participant._parts.values():
+        part.history = StoreHistory(name)
+    participant._sessions.forget_check()
     participant._sessions.start(delete_records)
 
 

@@ -13,7 +13,8 @@ from raftcoord import limits
 from raftcoord.core.commands import FORMAT, KINDS, decode_entry_header, encode_command, encode_entry
 from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
-from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
+from raftcoord.core.tables.commits import RecordCommit
+from raftcoord.core.tables.damages import Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, Release, Renew
@@ -57,6 +58,8 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Renew, identities, times, numbers),
     st.builds(Expire, st.lists(st.tuples(identities, times), max_size=4).map(tuple)),
     st.builds(Break, texts, texts, times),
+    st.builds(RecordCommit, texts, moments, txids),
+    st.builds(ChooseOutcome, txids, texts, st.sampled_from(Verdict), texts, times),
 )
 names = st.integers(0, (1 << 64) - 1)
 T = TxId.new(1, bytes(10))
@@ -93,6 +96,8 @@ def test_command_type_codes_are_stable() -> None:
         (24, Break),
         (25, SetTicketKeys),
         (26, Keep),
+        (27, RecordCommit),
+        (28, ChooseOutcome),
     ]
     assert msgpack.packb(FORMAT) == b"\x01"
 

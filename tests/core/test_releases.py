@@ -115,7 +115,8 @@ def test_new_commands_declare_minimum_version() -> None:
 def test_unknown_cluster_version_halts_node() -> None:
     entry = encode_entry(1, 2, 3, [encode_command(RaiseVersion(NEWEST + 1))])
     with pytest.raises(
-        Halt, match=r"version 8 of the cluster, and this release knows 7\. The log was written by a newer"
+        Halt,
+        match=rf"version {NEWEST + 1} of the cluster, and this release knows {NEWEST}\. The log was written by a newer",
     ):
         decode_entry_header(entry).commands()
 

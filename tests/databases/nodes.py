@@ -45,6 +45,14 @@ class Nodes:
         """Set the node's clock."""
         self._served.clock.ms = int(time.time() * 1000) + ahead_ms
 
+    @property
+    def ledger(self) -> Ledger:
+        return self._served.consensus.ledger
+
+    def add_resource(self, name: str) -> None:
+        """Register a database, as its resolver's hello does."""
+        self._served.node.sessions.add_resources([name])
+
     def decision(self, txid: TxId) -> Decision | None:
         return self._served.decision(txid)
 

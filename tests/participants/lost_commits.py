@@ -12,7 +12,7 @@ import pytest
 
 from raftcoord import AbortCause, StorageError, TxId, Vote
 from raftcoord.participants.clusters import split_by_cluster
-from raftcoord.participants.interface import Abort, Commit, NotPrepared, Prepare, Request
+from raftcoord.participants.interface import Abort, BranchLost, Commit, NotPrepared, Prepare, Request
 from raftcoord.participants.managed import clock_ms
 
 
@@ -95,9 +95,9 @@ class LostCommitTests(abc.ABC):
         aborted, expired, unknown = vote(scripted), TxId.new(1), TxId.new()
         scripted.abort(aborted)
         for txid in aborted, expired, unknown:
-            with pytest.raises(NotPrepared):
+            with pytest.raises(NotPrepared) as raised:
                 scripted.commit(txid)
-        assert get_lost(scripted) == {unknown}
+            assert isinstance(raised.value, BranchLost) == (txid == unknown)
 
     def test_pruned_records_are_no_loss(self, server: Any, scripted: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         order(scripted)

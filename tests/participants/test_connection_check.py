@@ -16,12 +16,13 @@ from raftcoord.databases import drivers
 from raftcoord.databases.database import Database
 from raftcoord.databases.mariadb import DATABASE
 from raftcoord.databases.session import execute
-from raftcoord.errors import StorageError
+from raftcoord.errors import AbortCause, StorageError
 from raftcoord.participants.connection_check import ConnectionCheck
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Commit, NotPrepared
 from raftcoord.participants.records import Records
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
+from raftcoord.testing import participant_state
 from raftcoord.types import TxId, Vote
 from tests.databases.banks import new_database
 from tests.participants.seat_participant import rows
@@ -163,18 +164,42 @@ def test_server_that_was_rebuilt_at_the_same_address_is_refused(own_mariadb: Any
 
 
 @pytest.mark.parametrize(("verb", "has_namesake"), [("TRUNCATE", False), ("TRUNCATE", True), ("DROP", True)])
-def test_suite_can_empty_all_tables_before_a_new_connection(
-    site: Site, verb: str, has_namesake: bool, caplog: pytest.LogCaptureFixture
+def test_emptied_tables_are_refused_on_an_open_connection_until_a_reset(
+    site: Site, verb: str, has_namesake: bool
 ) -> None:
-    for _ in range(2):
-        site.journal.commit(site.prepare())
-        assert read(site.first, "calls") == [("reserve",), ("confirm",)]
-        run(site.first, *(f"{verb} TABLE {table}" for table in TABLES))
-        if has_namesake:
-            Journal("journal", site.first).close()
-        site.point_at(site.first)
-    assert "test suites empty their tables" in caplog.text
-    assert list_errors(caplog) == []
+    txid = site.prepare()
+    run(site.first, *(f"{verb} TABLE {table}" for table in TABLES))
+    if has_namesake:
+        Journal("journal", site.first).close()
+    for request in (lambda: site.journal.abort(txid), site.prepare):
+        with pytest.raises(StorageError, match="this is not its database.*reset=True"):
+            request()
+    assert read(site.first, "raftcoord_branches") == []
+    participant_state.reset(site.journal)
+    site.journal.commit(site.prepare())
+    assert read(site.first, "calls") == [("reserve",), ("confirm",)]
+
+
+def test_prepared_branch_is_not_finished_under_another_identity(site: Site) -> None:
+    txid = site.prepare()
+    run(site.first, f"UPDATE raftcoord_participants SET identity = '{'0' * 32}'")
+    with pytest.raises(StorageError, match="has another identity"):
+        site.journal.commit(txid)
+    assert read(site.first, "calls") == [("reserve",)]
+
+
+@pytest.mark.parametrize("lost", ["vote", "commit"])
+def test_loss_is_detected_on_an_open_connection(site: Site, lost: str) -> None:
+    earlier, txid = site.prepare(), site.prepare()
+    if lost == "commit":
+        site.journal.commit(txid)
+        run(site.first, "UPDATE raftcoord_branches SET state = 'prepared'")
+    else:
+        run(site.first, f"DELETE FROM raftcoord_branches WHERE txid = '{txid}'")
+    assert site.journal.prepare(TxId.new(), {}).cause is AbortCause.UNAVAILABLE
+    assert site.journal._get_history().get_lost() == [txid]
+    assert site.journal.prepare(earlier, {}) == Vote.yes()
+    site.journal.commit(earlier)
 
 
 @pytest.mark.parametrize("lost", ["reserve", "confirm", "reserve and cancel", "reserve before a repeat"])
@@ -194,8 +219,10 @@ def test_lost_commit_is_reported_once(site: Site, lost: str, caplog: pytest.LogC
         site.journal.prepared()
     (error,) = list_errors(caplog)
     assert str(txid) in error
-    assert "`raftcoord doctor --audit --participant journal=URL`" in error
-    assert site.journal._sessions.check.losses == 1
+    assert "`raftcoord txn acknowledge --all --of journal --as YOUR-NAME`" in error
+    assert site.journal._get_history().loss_count == 1
+    assert site.journal.prepare(TxId.new(), {}).cause is AbortCause.UNAVAILABLE
+    site.journal._get_history().accept([txid])
     site.journal.commit(site.prepare())
 
 
@@ -210,6 +237,7 @@ def test_lost_commit_of_a_second_cluster_is_reported(site: Site, caplog: pytest.
     site.point_at(site.second)
     site.journal.prepared()
     assert len(list_errors(caplog)) == 1
+    assert site.journal.prepare(TxId.new(), {}).cause is AbortCause.UNAVAILABLE
 
 
 def test_pruned_commit_is_not_reported(site: Site, caplog: pytest.LogCaptureFixture) -> None:
@@ -276,7 +304,7 @@ def test_loss_and_damage_are_reported_with_each_mariadb_driver(
         copy_rows(site.first, site.second, *TABLES)
         lost = site.prepare()
         site.point_at(site.second)
-        site.journal.commit(site.prepare())
+        assert not site.journal.prepare(TxId.new(), {})
         (error,) = list_errors(caplog)
         assert str(lost) in error
         with pytest.raises(NotPrepared):

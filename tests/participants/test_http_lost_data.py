@@ -14,7 +14,7 @@ import pytest
 from raftcoord.errors import AbortCause
 from raftcoord.participants.http.guard import AnotherState
 from raftcoord.participants.http.participant import HttpParticipant
-from raftcoord.participants.interface import NotPrepared
+from raftcoord.participants.interface import BranchLost, NotPrepared
 from raftcoord.rpc.http_service import Service, ServiceFailed
 from raftcoord.types import TxId, Vote, VoteKind
 from tests.participants.shop_service import ShopService
@@ -212,9 +212,8 @@ def test_lost_vote_is_a_loss(make_shop: MakeShop, is_checking: bool) -> None:
     shop.switch_to("backup.db")
     if is_checking:
         shop.assert_refuses("has lost commits")
-    with pytest.raises(NotPrepared):
+    with pytest.raises(BranchLost):
         shop.adapter.commit(txid)
-    assert shop.history.get_lost() == [txid]
 
 
 @pytest.mark.parametrize("was_verified", [True, False])
@@ -252,8 +251,9 @@ def test_pruned_branch_is_no_loss(make_shop: MakeShop, is_checking: bool) -> Non
     shop.now_ms += 7 * DAY_MS
     shop.service.branches.db.execute("DELETE FROM branches")
     shop.adapter._verify_history()
-    with pytest.raises(NotPrepared):
+    with pytest.raises(NotPrepared) as raised:
         shop.adapter.commit(txid)
+    assert not isinstance(raised.value, BranchLost)
     shop.sell()
     assert not shop.history.has_loss
 

@@ -36,7 +36,7 @@ from raftcoord.core.tables.table import (
 
 OLDEST: Final = 3
 """The lowest version that this release can run in. A cluster keeps its version until `raftcoord upgrade`."""
-NEWEST: Final = 7
+NEWEST: Final = 8
 """The highest version that this release can write. No ``since`` may be above it."""
 
 DIGESTS_VERSION: Final = 4
@@ -50,6 +50,9 @@ KEPT_LOCKS_VERSION: Final = 7
 
 SHARED_KEYS_VERSION: Final = 7
 """The first cluster version in which the ledger has the keys that sign tickets."""
+
+LOSSES_VERSION: Final = 8
+"""The first cluster version in which the ledger has each branch's latest commits, and keeps its losses."""
 
 _DEFAULT_VERSION: Final = 3
 """The default version of a ledger that stores none. This value must never change."""

@@ -29,6 +29,7 @@ from raftcoord.participants.http.guard import ServiceGuard
 from raftcoord.participants.http.protocol import JoinReply, ServiceState, join_service, read_state, read_vote
 from raftcoord.participants.interface import (
     AlreadyCommitted,
+    BranchLost,
     NotPrepared,
     Participant,
     Prepare,
@@ -121,9 +122,9 @@ class HttpParticipant(Participant):
                     "responds"
                 )
             case ServiceState.ABORTED | ServiceState.UNKNOWN:
-                if state is ServiceState.UNKNOWN and not self._guard.may_be_pruned(txid):
-                    self._guard.history.record_loss([txid])
-                raise NotPrepared(table.not_prepared_message(BranchState(state.value), txid))
+                is_lost = state is ServiceState.UNKNOWN and not self._guard.may_be_pruned(txid)
+                error = BranchLost if is_lost else NotPrepared
+                raise error(table.not_prepared_message(BranchState(state.value), txid))
         if txid in self._known or txid.ms >= self._newest_commit_ms:  # a repeated old commit must not replace a new one
             self._newest_commit_ms = txid.ms
             self._guard.record_commit(txid, response)

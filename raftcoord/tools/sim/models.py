@@ -19,7 +19,8 @@ from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, decode_entry_header
 from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
 from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
-from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
+from raftcoord.core.tables.commits import KEPT_MAX, Commits, RecordCommit
+from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, LockTable, Release, Renew
@@ -28,7 +29,7 @@ from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.ticket_keys import SetTicketKeys
-from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, RaiseVersion
+from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, LOSSES_VERSION, RaiseVersion
 from raftcoord.types import State, TxId, Verdict
 
 END_OF_LOG: Final = 1 << 62
@@ -167,6 +168,30 @@ class ParticipantsModel(TableModel):
         return {"bound": {binding.name: binding.identity for binding in ledger.participants.values()}}
 
 
+class CommitsModel(TableModel):
+    """Models each branch's latest commits, and the binding under which they were made."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.latest: dict[str, tuple[int, list[TxId]]] = {}
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        match command:
+            case RecordCommit(branch, bound_ms, txid):
+                if branch not in self.latest or self.latest[branch][0] != bound_ms:
+                    self.latest[branch] = (bound_ms, [])
+                txids = self.latest[branch][1]
+                if txid not in txids:
+                    txids.append(txid)
+                del txids[:-KEPT_MAX]
+
+    def expected_contents(self) -> Any:
+        return self.latest
+
+    def read_contents(self, ledger: Ledger) -> Any:
+        return {each.branch: (each.bound_ms, list(each.txids)) for each in ledger[Commits].by_branch.values()}
+
+
 class ActsModel(TableModel):
     """Models the audit log, oldest entry first."""
 
@@ -191,11 +216,19 @@ class DamagesModel(TableModel):
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
         self.damages: dict[tuple[TxId, str], str] = {}
+        self.chosen: dict[tuple[TxId, str], Verdict] = {}
         self._settled: set[tuple[TxId, str]] = set()
+        self._losses: set[tuple[TxId, str]] = set()
 
     def apply(self, command: Command, term: int, index: int) -> None:
         match command:
-            case Heuristic(txid, branch):
+            case ChooseOutcome(txid, branch, verdict, who):
+                self.damages.setdefault((txid, branch), who)
+                self.chosen.setdefault((txid, branch), verdict)
+                self._settled.discard((txid, branch))
+            case Heuristic(txid, branch, what):
+                if (txid, branch) not in self.damages and what.startswith(LOSS_CODE):
+                    self._losses.add((txid, branch))
                 self.damages.setdefault((txid, branch), "")
             case Acknowledge(txid, branch, who):
                 if self.damages.get((txid, branch)) == "":
@@ -204,19 +237,26 @@ class DamagesModel(TableModel):
                 for key in [(txid, branch) for txid, branches in pairs for branch in branches]:
                     if self.damages.get(key) == "":
                         self.damages[key] = who
-                        self._settled.add(key)
+                        self._settle(key)
+
+    def _settle(self, key: tuple[TxId, str]) -> None:
+        if key in self._losses and self.models[VersionModel].version >= LOSSES_VERSION:
+            self.models[CommitsModel].latest.pop(key[1], None)
+        elif key not in self.chosen:
+            self._settled.add(key)
 
     def drop_settled_before(self, before_ms: int) -> None:
         """Drop settled damage records older than the new horizon ``before_ms``."""
         for key in [key for key in self._settled if key[0].ms < before_ms]:
             self._settled.remove(key)
+            self._losses.discard(key)
             del self.damages[key]
 
     def expected_contents(self) -> Any:
-        return self.damages
+        return {key: (who, self.chosen.get(key)) for key, who in self.damages.items()}
 
     def read_contents(self, ledger: Ledger) -> Any:
-        return {(damage.txid, damage.branch): damage.acknowledged_by for damage in ledger.damages()}
+        return {(each.txid, each.branch): (each.acknowledged_by, each.chosen) for each in ledger.damages()}
 
 
 class GapModel(TableModel):

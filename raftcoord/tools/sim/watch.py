@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.errors import StorageError
 from raftcoord.node.node import Node
+from raftcoord.participants.history import StoreHistory
 from raftcoord.participants.interface import Participant, ParticipantFailed, Prepare, Reply, Request
 from raftcoord.telemetry.events import (
     Applied,
@@ -125,6 +126,12 @@ class WatchedParticipant(Participant):
 
     def join(self, cluster: str) -> None:
         self.real.join(cluster)
+
+    def _get_history(self) -> StoreHistory | None:
+        return self.real._get_history()
+
+    def _verify_history(self) -> None:
+        self.real._verify_history()
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         return self.real.prepare(txid, payload)

@@ -1,0 +1,59 @@
+"""The messages with which nodes and participants detect a store that has lost commits.
+
+participants/history.py has the rule. node/losses.py and participants/loss_reports.py implement the two sides.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, NamedTuple
+
+from raftcoord.api import fields
+from raftcoord.api.voters import read_txids
+from raftcoord.errors import LocalProtocolError
+from raftcoord.types import TxId
+
+STORE_STATE: Final = "store_state"
+"""A node's notification with a ``StoreState``. It follows the hello, and precedes a request if the state has changed.
+
+An instance that needs it has this field in its hello.
+"""
+
+LOST: Final = "lost"
+"""The detail key of a ``not_prepared`` error whose cause is a store that has lost the branch."""
+
+
+class StoreState(NamedTuple):
+    """What a node's ledger has about a participant's store, as of the log entry ``applied_index``.
+
+    Attributes:
+        has_loss: Whether the store has a loss that no operator has acknowledged.
+        commits: The latest commits that the store has acknowledged.
+    """
+
+    applied_index: int
+    has_loss: bool
+    commits: tuple[TxId, ...]
+
+    @classmethod
+    def read(cls, params: list[Any]) -> StoreState:
+        """Parse the notification's parameters. Raises LocalProtocolError."""
+        match params:
+            case [int(index), bool(has_loss), list(commits), *_]:
+                return cls(index, has_loss, tuple(read_txids(commits)))
+        raise LocalProtocolError(f"the parameters of {STORE_STATE} must be an index, a boolean and a list of txids")
+
+
+class LossReport(NamedTuple):
+    """Report that the store of ``branch`` lacks the votes or commits of ``txids``.
+
+    The response has the node's log ``index``, and ``has_loss``: whether an operator must still acknowledge a loss.
+    """
+
+    branch: Annotated[str, fields.BRANCH]
+    txids: Annotated[tuple[TxId, ...], fields.TXIDS]
+
+
+class LatestCommitsRequest(NamedTuple):
+    """Get the latest commits that the resource ``branch`` has acknowledged. The response has them in ``txids``."""
+
+    branch: Annotated[str, fields.BRANCH]

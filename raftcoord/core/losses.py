@@ -1,0 +1,95 @@
+"""Queries for a store that has lost commits: record the loss, and finish the branches that wait because of it.
+
+A loss is damage with the code LOSS_CODE, one record for each transaction that is known to be lost. It has two effects:
+
+- Until an operator acknowledges it, the participant refuses new votes.
+- A branch that is older than the loss is not cancelled when its outcome is forgotten, because the store may have lost
+  its commit. An operator chooses its outcome.
+
+The functions that return a Query are run like those in outcome_queries.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftcoord.core.outcome_queries import AppliedState, Propose, Query, final_status, read_barrier, status_for_branch
+from raftcoord.core.repairs import damage_limit_message
+from raftcoord.core.tables.damages import LOSS_CODE, ChooseOutcome, Damages, Heuristic
+from raftcoord.errors import LocalProtocolError, NotKnown, Overloaded, Unavailable
+from raftcoord.types import State, TxId, Verdict
+
+_LOST_TEXT: Final = f"{LOSS_CODE}its store has lost this vote or commit, and may have lost others"
+_UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; it is safe to repeat the request"
+
+
+def is_from_replaced_store(applied: AppliedState, txid: TxId, branch: str) -> bool:
+    """Return whether ``txid`` was decided before an operator gave participant ``branch`` its current store.
+
+    The operator has then accepted that the store lacks the transaction.
+    """
+    binding = applied.ledger.participants.get(branch)
+    decision = applied.ledger.decision(txid)
+    return binding is not None and decision is not None and decision.at_ms < binding.at_ms
+
+
+def report_loss(
+    applied: AppliedState, branch: str, txids: Sequence[TxId], now_ms: int, unseen_max: int
+) -> Query[dict[str, int | bool]]:
+    """Record the loss of each transaction that has no damage record for ``branch``. See LossReport for the result.
+
+    Raises Overloaded if the loss cannot be recorded, because ``unseen_max`` records are not acknowledged.
+    """
+    yield from read_barrier("nothing was recorded: this node could not confirm the damage in time; report it again")
+    for txid in txids:
+        if applied.ledger.damage(txid, branch) is not None or is_from_replaced_store(applied, txid, branch):
+            continue
+        if applied.ledger.unacknowledged_damage_count >= unseen_max:
+            raise Overloaded(damage_limit_message(applied.ledger.unacknowledged_damage_count))
+        try:
+            yield Propose(Heuristic(txid, branch, _LOST_TEXT, now_ms))
+        except NotKnown:
+            raise Unavailable(_UNCONFIRMED_MESSAGE) from None
+    return {"index": applied.applied_index, "has_loss": bool(applied.ledger[Damages].get_losses(branch).open)}
+
+
+def choose_outcome(
+    applied: AppliedState, txid: TxId, branch: str, verdict: Verdict, who: str, now_ms: int
+) -> Query[None]:
+    """Record the outcome that operator ``who`` has chosen for a branch that waits because its outcome is forgotten.
+
+    Raises LocalProtocolError if the branch does not wait, or if the other outcome was chosen first.
+    """
+    yield from read_barrier("nothing was recorded: this node could not confirm the latest decisions in time; retry")
+    damage = applied.ledger.damage(txid, branch)
+    if damage is None or damage.chosen is None:
+        _check_waits(applied, txid, branch)
+        try:
+            yield Propose(ChooseOutcome(txid, branch, verdict, who, now_ms))
+        except NotKnown:
+            raise Unavailable(_UNCONFIRMED_MESSAGE) from None
+        damage = applied.ledger.damage(txid, branch)
+    if damage is not None and damage.chosen is not verdict:
+        raise LocalProtocolError(
+            f"nothing was changed: the other outcome was already chosen for branch {branch} of transaction {txid}; "
+            "correct its data by hand"
+        )
+
+
+def _check_waits(applied: AppliedState, txid: TxId, branch: str) -> None:
+    known = final_status(txid, applied)
+    if known is None or known.state is not State.FORGOTTEN:
+        raise LocalProtocolError(
+            f"nothing was changed: transaction {txid} is not forgotten, so its branches get their outcome from the "
+            f"ledger; see `raftcoord txn why {txid}`"
+        )
+    if not applied.ledger.is_old(txid):
+        raise LocalProtocolError(
+            f"nothing was changed: the decision of transaction {txid} was lost; record it with `raftcoord txn record`"
+        )
+    if status_for_branch(known, txid, branch, applied).state is not State.FORGOTTEN:
+        raise LocalProtocolError(
+            f"nothing was changed: no loss is recorded for {branch} since transaction {txid}, so its branch does not "
+            "wait for an operator; check the name and the txid with `raftcoord status`"
+        )

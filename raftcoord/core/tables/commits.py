@@ -1,0 +1,104 @@
+"""The latest commits that each participant and resource has acknowledged.
+
+A store that lacks one of them has lost commits (participants/history.py). They are kept after their decisions are
+forgotten, because a restored backup can be older than the retention.
+"""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, Final, NamedTuple, Self
+
+from raftcoord import limits
+from raftcoord.core.tables.table import (
+    CHANGED,
+    UNCHANGED,
+    ApplyResult,
+    CommandKind,
+    RowFormat,
+    Table,
+    TableContent,
+    Tables,
+    decode_command_txid,
+    make_keyed_row_format,
+    out_of_bounds_message,
+)
+from raftcoord.core.tables.version import LOSSES_VERSION
+from raftcoord.types import TxId
+
+KEPT_MAX: Final = 5
+"""How many commits are kept for each branch. The nodes record theirs separately, so the last may not be the newest."""
+
+ROWS_MAX: Final = 8_192
+"""How many branches the table holds. A rule depends on this value, so it must never change."""
+
+
+class LatestCommits(NamedTuple):
+    """The latest commits of ``branch``, oldest first.
+
+    ``bound_ms`` is the time of the participant's binding (participants.py), or 0 for a resource. A new binding makes
+    the earlier commits obsolete.
+    """
+
+    branch: str
+    bound_ms: int
+    txids: tuple[TxId, ...]
+
+
+class RecordCommit(NamedTuple):
+    """Record that ``branch`` has committed ``txid``. The commits of a binding other than ``bound_ms`` are dropped."""
+
+    branch: str
+    bound_ms: int
+    txid: TxId
+
+    def bounds_error(self, horizon_ms_max: int) -> str:
+        within = len(self.branch) <= limits.NAME_LENGTH_MAX and 0 <= self.bound_ms <= limits.TIME_MS_MAX
+        return "" if within else out_of_bounds_message(self)
+
+    @classmethod
+    def read(cls, row: tuple[Any, ...]) -> Self | None:
+        match row:
+            case (_, str(branch), int(bound_ms), bytes(txid)) if type(bound_ms) is int:
+                return cls(branch, bound_ms, decode_command_txid(txid))
+        return None
+
+
+class Commits(Table):
+    """The ledger table of each branch's latest commits."""
+
+    name = "commits"
+    rows: ClassVar[RowFormat] = make_keyed_row_format(
+        name,
+        ("branch",),
+        key=lambda branch: (branch.encode(),),
+        write=lambda latest: ((latest.branch.encode(),), latest[1:]),
+        read=lambda branch, fields: LatestCommits(branch.decode(), fields[0], tuple(map(TxId, fields[1]))),
+        called=lambda branch, *_: f"the latest commits of branch {branch!r}",
+        since=LOSSES_VERSION,
+    )
+
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
+        super().__init__(ledger, stored)
+        self.by_branch: dict[str, LatestCommits] = {latest.branch: latest for latest in stored.rows}
+
+    def get_txids(self, branch: str, bound_ms: int) -> tuple[TxId, ...]:
+        """Return the latest commits of ``branch`` under the binding ``bound_ms``, oldest first."""
+        latest = self.by_branch.get(branch)
+        return latest.txids if latest is not None and latest.bound_ms == bound_ms else ()
+
+    def clear(self, branch: str) -> None:
+        """Stop expecting the commits of ``branch``, because an operator has accepted their loss."""
+        if self.by_branch.pop(branch, None) is not None:
+            self.pending.puts.pop(branch, None)
+            self.pending.deletes[branch] = None
+
+    def _record_commit(self, command: RecordCommit, term: int, index: int) -> ApplyResult:
+        branch, bound_ms, txid = command
+        known = self.get_txids(branch, bound_ms)
+        if txid in known or (branch not in self.by_branch and len(self.by_branch) >= ROWS_MAX):
+            return UNCHANGED
+        txids = (*known, txid)[-KEPT_MAX:]
+        self.by_branch[branch] = self.pending.puts[branch] = LatestCommits(branch, bound_ms, txids)
+        return CHANGED
+
+    commands: ClassVar[dict[int, CommandKind]] = {27: CommandKind(RecordCommit, _record_commit)}

@@ -1,0 +1,69 @@
+"""The node's part in detecting stores that have lost commits. api/losses.py has the messages."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord._internal.env import Env
+from raftcoord.api.losses import STORE_STATE, LatestCommitsRequest, LossReport, StoreState
+from raftcoord.api.operations import FinishBranchRequest
+from raftcoord.core import losses
+from raftcoord.core.outcome_queries import READ_BARRIER_FAILED_MESSAGE
+from raftcoord.core.tables.commits import Commits
+from raftcoord.core.tables.damages import Damages
+from raftcoord.limits import NodeBounds
+from raftcoord.node.callers import Caller, OnAnswer, check_branch_access
+from raftcoord.node.handlers import RequestHandlers
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.rpc.connection import Connection
+
+
+class StoreStatePublisher:
+    """Sends the ``StoreState`` of participant ``name`` to the instance on ``conn``. An idle instance costs nothing."""
+
+    __slots__ = ("_bound_ms", "_conn", "_name", "_replica", "_sent")
+
+    def __init__(self, replica: ReplicatedLedger, conn: Connection, name: str) -> None:
+        self._replica = replica
+        self._conn = conn
+        self._name = name
+        self._bound_ms = replica.ledger.participants[name].at_ms
+        self._sent: object = None
+
+    def send_if_changed(self) -> None:
+        ledger = self._replica.ledger
+        known_losses = ledger[Damages].get_losses(self._name)
+        commits = ledger[Commits].get_txids(self._name, self._bound_ms)
+        # The whole summary is compared, so that a loss counts that was recorded and acknowledged between two requests.
+        if (known_losses, commits) != self._sent:
+            self._sent = (known_losses, commits)
+            state = StoreState(self._replica.applied_index, bool(known_losses.open), commits)
+            self._conn.notify(STORE_STATE, list(state))
+
+
+class LossHandlers:
+    """Handles the requests that concern lost commits."""
+
+    def __init__(self, replica: ReplicatedLedger, handlers: RequestHandlers, env: Env, bounds: NodeBounds) -> None:
+        self._replica = replica
+        self._handlers = handlers
+        self._env = env
+        self._bounds: Final = bounds
+
+    def report_loss(self, request: LossReport, caller: Caller, answer: OnAnswer) -> None:
+        check_branch_access(caller, request.branch)
+        query = losses.report_loss(self._replica, *request, self._env.wall_ms(), self._bounds.damages_unseen_max)
+        self._handlers.run_query(query, answer)
+
+    def list_latest_commits(self, request: LatestCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
+        def respond() -> None:
+            txids = self._replica.ledger[Commits].get_txids(request.branch, 0)
+            answer({"txids": [str(txid) for txid in txids]})
+
+        check_branch_access(caller, request.branch)
+        self._handlers.after_read_barrier(READ_BARRIER_FAILED_MESSAGE, respond, answer)
+
+    def finish_branch(self, request: FinishBranchRequest, caller: Caller, answer: OnAnswer) -> None:
+        txid, branch, verdict, who, _ = request
+        query = losses.choose_outcome(self._replica, txid, branch, verdict, who, self._env.wall_ms())
+        self._handlers.run_query(query, answer)

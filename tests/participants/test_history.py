@@ -1,0 +1,59 @@
+"""The few branches that ``StoreHistory`` expects reveal the loss of any vote."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from raftcoord import TxId
+from raftcoord.core.participant import BranchState
+from raftcoord.participants.history import StoreHistory, find_missing
+
+THREADS = 4
+
+
+@pytest.mark.parametrize("seed", range(200))
+def test_every_lost_vote_is_detected_and_nothing_else(seed: int) -> None:
+    """Threads take the expected branches, check them and vote in one transaction, and record the vote, in any order."""
+    rng = random.Random(seed)
+    history = StoreHistory("shop")
+    store: list[TxId] = []
+    lost: list[TxId] = []
+
+    def read(txids: object) -> dict[TxId, BranchState]:
+        return dict.fromkeys(lost, BranchState.UNKNOWN) | dict.fromkeys(store, BranchState.PREPARED)
+
+    def vote_forever() -> Iterator[None]:
+        while True:
+            expected = history.get_expected()
+            assert len(expected) <= 2 * THREADS
+            yield
+            if find_missing(expected, read(expected)):
+                history.verify(read)
+                continue
+            store.append(txid := TxId.new())
+            yield
+            history.record_vote(txid, expected)
+
+    threads = [vote_forever() for _ in range(THREADS)]
+    failover_at = rng.randrange(10, 60)
+    for step in range(60):
+        if step == failover_at:
+            kept = len(store) - rng.randrange(3)
+            lost += store[kept:]
+            del store[kept:]
+        next(rng.choice(threads))
+    for thread in threads:
+        next(thread)
+    history.verify(read)
+    assert history.has_loss == bool(lost)
+    assert set(history.get_lost()) <= set(lost)
+
+
+def test_pruned_and_aborted_branches_are_not_lost() -> None:
+    txid = TxId.new()
+    for found in (BranchState.EXPIRED, BranchState.ABORTED, BranchState.COMMITTED):
+        assert not find_missing({txid: BranchState.PREPARED}, {txid: found})
+    assert find_missing({txid: BranchState.COMMITTED}, {txid: BranchState.PREPARED}) == [txid]
