@@ -172,7 +172,7 @@ def test_emptied_tables_are_refused_on_an_open_connection_until_a_reset(
     if has_namesake:
         Journal("journal", site.first).close()
     for request in (lambda: site.journal.abort(txid), site.prepare):
-        with pytest.raises(StorageError, match="this is not its database.*reset=True"):
+        with pytest.raises(StorageError, match=r"this is not its database.*reset=True"):
             request()
     assert read(site.first, "raftcoord_branches") == []
     participant_state.reset(site.journal)

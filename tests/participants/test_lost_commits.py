@@ -173,8 +173,9 @@ def leave_prepared(site: Site) -> TxId:
     """Prepare a branch while the participant is not served, after it has joined the cluster."""
     with site.serve(Shop(NAME, site.url)):
         site.wait_until_recorded(site.order().txid)
+    txid = TxId.new(wall_ms() - 60_000)
     with closing(Shop(NAME, site.url)) as shop:
-        assert shop.prepare(txid := TxId.new(wall_ms() - 60_000), ADD)
+        assert shop.prepare(txid, ADD)
     return txid
 
 
