@@ -423,9 +423,7 @@ class SqlRequests(ManagedParticipant):
         """End the branch's row and apply the outcome, unless the branch is not prepared."""
         _, final = outcome_transition(request, BranchState.PREPARED)
         ended = None
-        # Without ``at_once``, reading first takes no more round trips. With an early snapshot, the write's check of the
-        # identity would lock the participant's row.
-        if rows.is_alone and local.session.at_once and not local.session.has_early_snapshot:
+        if rows.is_alone and local.session.at_once:  # otherwise, reading first takes no more round trips
             with local.round_trip(SAVEPOINT) as ahead:
                 ended = self._records.end_and_read(
                     local.session, request.txid, final, clock_ms(), ahead, rows.guard.identity

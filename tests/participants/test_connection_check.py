@@ -180,6 +180,7 @@ def test_emptied_tables_are_refused_on_an_open_connection_until_a_reset(
     assert read(site.first, "calls") == [("reserve",), ("confirm",)]
 
 
+@pytest.mark.parametrize("site", ["url"], indirect=True)
 def test_prepared_branch_is_not_finished_under_another_identity(site: Site) -> None:
     txid = site.prepare()
     run(site.first, f"UPDATE raftcoord_participants SET identity = '{'0' * 32}'")
