@@ -42,6 +42,7 @@ TRACED_DRIVERS: Final = ("sqlite3", "psycopg", "psycopg2", "pymysql", "mysqlclie
 
 SILENCE: Final = "tests/networks/silence"
 REPLICATED: Final = "tests/participants/replicated"
+STORE_EVENTS: Final = "tests/participants/store_events"
 STORIES: Final = "tests.steps.generated"
 SERVICE_STORIES: Final = "tests.services.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
@@ -336,10 +337,20 @@ def replicated(night: Night) -> None:
     night.tests("events", "-m", "", REPLICATED)
 
 
+def stores(night: Night) -> None:
+    """A participant stops in a wrong, older or lossy store, and continues through faults that lose nothing."""
+    night.tests("events", "-m", "", STORE_EVENTS)
+    orders = max(400, round(2_000 * min(1.0, night.minutes / MINUTES)))
+    for concurrency in ("1", "8"):
+        seed = random.SystemRandom().randrange(1 << 31)
+        options = ("--orders", str(orders), "--concurrency", concurrency, "--seed", str(seed))
+        night.check("long runs", sys.executable, "-m", "tests.participants.store_events.long_run", *options)
+
+
 def tests(night: Night) -> None:
     """All other tests marked nightly pass, and Kubernetes accepts the manifests; coverage is measured."""
     silence(night)
-    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, REPLICATED, "tests/fuzz")]
+    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, REPLICATED, STORE_EVENTS, "tests/fuzz")]
     night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--real-starts", *others)
     schemas = night.with_packages("kubernetes-validate")
     night.tests("tests", "tests/deploy", PYTHONPATH=schemas)
@@ -367,6 +378,7 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "brokers": (brokers, 20),
     "databases": (databases, 60),
     "replicated": (replicated, 10),
+    "stores": (stores, 25),
     "fuzzing": (fuzzing, 45),
     "tests": (tests, 55),
     "lowest": (lowest, 20),
