@@ -14,11 +14,13 @@ from hypothesis import strategies as st
 from raftcoord.consensus.group import load_ledger
 from raftcoord.core.commands import decode_entry_header, encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
+from raftcoord.core.tables.commits import RecordCommit
+from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Changes, Command
+from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.errors import Halt
 from raftcoord.types import TxId, Verdict
 from tests.fuzz.shapes import TXIDS, commands, txids
@@ -51,7 +53,9 @@ lowers = st.builds(
     st.just("ops"),
     st.just(7),
 )
-damages = st.builds(Heuristic, txids, st.sampled_from("ab"), st.just("rolled back by hand"), st.just(5))
+damages = st.builds(Heuristic, txids, st.sampled_from("ab"), st.sampled_from(["by hand", f"{LOSS_CODE}it"]), st.just(5))
+choices = st.builds(ChooseOutcome, txids, st.sampled_from("ab"), verdicts, st.just("ops"), st.just(6))
+latest = st.builds(RecordCommit, st.sampled_from("ab"), st.sampled_from([0, 9]), txids)
 seen = st.builds(Acknowledge, txids, st.sampled_from("ab"), st.sampled_from(["ops", ""]), st.just(6))
 pairs = st.lists(st.tuples(txids, branches), max_size=2).map(tuple)
 closes = st.builds(Close, pairs, st.just("ops"), st.just("gone"), st.just(7))
@@ -59,7 +63,20 @@ settles = st.builds(Settle, pairs, st.sampled_from(["ops", "dev"]), st.sampled_f
 identities = st.sampled_from(["1a" * 16, "2b" * 16, ""])
 binds = st.builds(Bind, st.sampled_from("ab"), identities, identities, st.just(""), st.just(9))
 busy = st.one_of(
-    decides, decides, decides, completes, completes, retires, lowers, damages, seen, closes, settles, binds
+    decides,
+    decides,
+    decides,
+    completes,
+    completes,
+    retires,
+    lowers,
+    damages,
+    seen,
+    closes,
+    settles,
+    binds,
+    choices,
+    latest,
 )
 """Commands that interact with each other, in realistic proportions."""
 
@@ -159,7 +176,7 @@ def test_ledger_round_trips_through_node_db(batches: list[list[Command]]) -> Non
     with tempfile.TemporaryDirectory() as place, closing(opened(Path(place) / "n1")) as db:
         ledger = load_ledger(db.load())
         index = db.load().applied_index
-        for batch in batches:
+        for batch in [[RaiseVersion(NEWEST)], *batches]:
             for command in batch:
                 ledger.apply(command, TERM, index)
             changes = ledger.take_changes()

@@ -346,7 +346,7 @@ async def test_forgotten_damaged_branch_is_not_presumed_aborted() -> None:
         assert (await client.ask("resolve_branch", damaged, "ledger", 5000))[0] == State.COMMITTED
         assert await client.outcome(older) is State.FORGOTTEN
         state, reason, *_ = await client.ask("resolve_branch", older, "ledger", 5000)
-        assert (state, "by hand" in reason) == (State.FORGOTTEN, True)
+        assert (state, "raftcoord txn finish" in reason) == (State.FORGOTTEN, True)
 
 
 async def test_damaged_branch_behind_horizon_resolves_to_forgotten() -> None:

@@ -64,6 +64,10 @@ def fail_over_with_loss(site: Site, report: Report) -> None:
     _get_replication(site).disconnect_standby()
     site.wait_for_commits(20)
     fail_over(site, report)
+    first = len(site.orders)
+    until(lambda: "has lost commits" in " ".join(site.run("status").split()), "the loss in the status", 60)
+    until(lambda: sum(order.outcome is not None for order in site.orders[first:]) >= 20, "20 more outcomes", 60)
+    assert not any(order.outcome for order in site.orders[first:]), "an order has committed after the loss"
 
 
 def repair_lost_commits(site: Site) -> int:
@@ -77,8 +81,7 @@ def repair_lost_commits(site: Site) -> int:
         query(site.alice_url, "BEGIN", printed_sql, *changes, "COMMIT")
     site.start_alice(site.name.url)
     site.settle()
-    for txid in fixes.keys() & site.list_damage():
-        site.run("txn", "acknowledge", txid, "alice")
+    site.run("txn", "acknowledge", "--all", "--of", "alice", "--as", "ann", "--yes")
     return len(fixes)
 
 

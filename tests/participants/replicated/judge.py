@@ -1,7 +1,7 @@
 """The cases, and the rules that hold in all of them.
 
-The money is exact, and neither damage nor a loss is reported. Only an asynchronous failover may lose commits. The log
-must then report that, and the manual's repair must make the money exact.
+The money is exact, and neither damage nor a loss is reported. Only an asynchronous failover may lose commits. Orders
+must then stop, and the manual's repair must make the money exact and resume them.
 """
 
 from __future__ import annotations
@@ -78,14 +78,22 @@ def _run(site: Site, event: Event, report: Report) -> None:
     with site.sending_orders():
         site.wait_for_commits(20)
         event.happen(site, report)
-        ended = time.monotonic()
-        site.wait_for_commits(1)
-        report.resumed_s = time.monotonic() - ended
-        site.wait_for_commits(20)
-    site.settle()
+        if event.is_synchronous:
+            _wait_until_resumed(site, report)
     if not event.is_synchronous:
+        site.settle()
         assert any(_check_money(site)), "the failover has lost nothing"
         report.repaired = events.repair_lost_commits(site)
+        with site.sending_orders():
+            _wait_until_resumed(site, report)
+    site.settle()
+
+
+def _wait_until_resumed(site: Site, report: Report) -> None:
+    began = time.monotonic()
+    site.wait_for_commits(1)
+    report.resumed_s = time.monotonic() - began
+    site.wait_for_commits(20)
 
 
 def _check_money(site: Site) -> Iterator[str]:

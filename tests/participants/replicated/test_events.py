@@ -15,6 +15,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts replicated server
 @pytest.mark.parametrize(
     "name", [name if name in SAMPLE else pytest.param(name, marks=pytest.mark.nightly) for name in CASES]
 )
-def test_money_is_exact_or_loss_is_logged_and_repaired(name: str) -> None:
+def test_money_is_exact_or_loss_stops_orders_until_repaired(name: str) -> None:
     report = judge(CASES[name], Settings())
     assert report.faults == [], report.log
