@@ -46,11 +46,14 @@ class StoreState(NamedTuple):
 class LossReport(NamedTuple):
     """Report that the store of ``branch`` lacks the votes or commits of ``txids``.
 
+    ``prepared`` are those of them that it still has as prepared.
+
     The response has the node's log ``index``, and ``has_loss``: whether an operator must still acknowledge a loss.
     """
 
     branch: Annotated[str, fields.BRANCH]
     txids: Annotated[tuple[TxId, ...], fields.TXIDS]
+    prepared: Annotated[tuple[TxId, ...], fields.TXIDS] = ()
 
 
 class LatestCommitsRequest(NamedTuple):

@@ -14,13 +14,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftcoord.core.outcome_queries import AppliedState, Propose, Query, final_status, read_barrier, status_for_branch
+from raftcoord.core.outcome_queries import AppliedState, Propose, Query, abort_command, final_status, read_barrier
+from raftcoord.core.participant import LOSS_ADVICE
 from raftcoord.core.repairs import damage_limit_message
 from raftcoord.core.tables.damages import LOSS_CODE, ChooseOutcome, Damages, Heuristic
-from raftcoord.errors import LocalProtocolError, NotKnown, Overloaded, Unavailable
+from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, Overloaded, Unavailable
 from raftcoord.types import State, TxId, Verdict
 
-_LOST_TEXT: Final = f"{LOSS_CODE}its store has lost this vote or commit, and may have lost others"
+_LOST_TEXT: Final = f"{LOSS_CODE}its store has lost this vote or commit. {LOSS_ADVICE}"
+_PREPARED_TEXT: Final = (
+    f"{LOSS_CODE}its store has lost this commit, but still has the vote. Do not repair it by hand, because the "
+    f"participant finishes the branch again. {LOSS_ADVICE}"
+)
 _UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; it is safe to repeat the request"
 
 
@@ -35,9 +40,11 @@ def is_from_replaced_store(applied: AppliedState, txid: TxId, branch: str) -> bo
 
 
 def report_loss(
-    applied: AppliedState, branch: str, txids: Sequence[TxId], now_ms: int, unseen_max: int
+    applied: AppliedState, branch: str, txids: Sequence[TxId], prepared: Sequence[TxId], now_ms: int, unseen_max: int
 ) -> Query[dict[str, int | bool]]:
     """Record the loss of each transaction that has no damage record for ``branch``. See LossReport for the result.
+
+    An undecided transaction is aborted first. Otherwise it could commit after the operator has repaired the others.
 
     Raises Overloaded if the loss cannot be recorded, because ``unseen_max`` records are not acknowledged.
     """
@@ -48,7 +55,10 @@ def report_loss(
         if applied.ledger.unacknowledged_damage_count >= unseen_max:
             raise Overloaded(damage_limit_message(applied.ledger.unacknowledged_damage_count))
         try:
-            yield Propose(Heuristic(txid, branch, _LOST_TEXT, now_ms))
+            if final_status(txid, applied) is None:
+                reason = f"the store of {branch} has lost its vote"
+                yield Propose(abort_command(applied, txid, reason, AbortCause.DECIDED_ELSEWHERE, now_ms))
+            yield Propose(Heuristic(txid, branch, _PREPARED_TEXT if txid in prepared else _LOST_TEXT, now_ms))
         except NotKnown:
             raise Unavailable(_UNCONFIRMED_MESSAGE) from None
     return {"index": applied.applied_index, "has_loss": bool(applied.ledger[Damages].get_losses(branch).open)}
@@ -57,14 +67,15 @@ def report_loss(
 def choose_outcome(
     applied: AppliedState, txid: TxId, branch: str, verdict: Verdict, who: str, now_ms: int
 ) -> Query[None]:
-    """Record the outcome that operator ``who`` has chosen for a branch that waits because its outcome is forgotten.
+    """Record the outcome that operator ``who`` has chosen for a branch of a forgotten transaction.
 
-    Raises LocalProtocolError if the branch does not wait, or if the other outcome was chosen first.
+    No loss needs to be recorded, because a repair of the other branches can remove its evidence before the participant
+    starts. Raises LocalProtocolError if the transaction is not forgotten, or if the other outcome was chosen first.
     """
     yield from read_barrier("nothing was recorded: this node could not confirm the latest decisions in time; retry")
     damage = applied.ledger.damage(txid, branch)
     if damage is None or damage.chosen is None:
-        _check_waits(applied, txid, branch)
+        _check_forgotten(applied, txid)
         try:
             yield Propose(ChooseOutcome(txid, branch, verdict, who, now_ms))
         except NotKnown:
@@ -77,7 +88,7 @@ def choose_outcome(
         )
 
 
-def _check_waits(applied: AppliedState, txid: TxId, branch: str) -> None:
+def _check_forgotten(applied: AppliedState, txid: TxId) -> None:
     known = final_status(txid, applied)
     if known is None or known.state is not State.FORGOTTEN:
         raise LocalProtocolError(
@@ -87,9 +98,4 @@ def _check_waits(applied: AppliedState, txid: TxId, branch: str) -> None:
     if not applied.ledger.is_old(txid):
         raise LocalProtocolError(
             f"nothing was changed: the decision of transaction {txid} was lost; record it with `raftcoord txn record`"
-        )
-    if status_for_branch(known, txid, branch, applied).state is not State.FORGOTTEN:
-        raise LocalProtocolError(
-            f"nothing was changed: no loss is recorded for {branch} since transaction {txid}, so its branch does not "
-            "wait for an operator; check the name and the txid with `raftcoord status`"
         )

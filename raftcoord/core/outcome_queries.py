@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, infer_cause, presumed_abort_reason
 from raftcoord.core.ledger import Ledger
+from raftcoord.core.participant import finish_command
 from raftcoord.core.tables.damages import Damages
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
@@ -62,7 +63,7 @@ CHOSEN_REASON: Final = "it was forgotten, and an operator has chosen the outcome
 NOT_NAMED_REASON: Final = "the transaction was committed without this branch"
 DAMAGED_REASON: Final = (
     "it was forgotten, and damage or a loss was recorded for this branch, so its outcome can no longer be inferred; "
-    "compare it with the other branches, and run `raftcoord txn finish`"
+    "find it in the other branches, and run"
 )
 
 
@@ -185,7 +186,8 @@ def status_for_branch(known: TxnStatus, txid: TxId, branch: str, applied: Applie
         if applied.ledger.in_gap(txid):
             return known
         if damage is not None or txid.ms < applied.ledger[Damages].get_losses(branch).latest_ms:
-            return TxnStatus(State.FORGOTTEN, DAMAGED_REASON, "", known.term, known.index)
+            reason = f"{DAMAGED_REASON} `{finish_command(txid, branch)}`"
+            return TxnStatus(State.FORGOTTEN, reason, "", known.term, known.index)
         return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index, AbortCause.OTHER, FORGOTTEN_CODE)
     if known.state is State.COMMITTED:
         decision = applied.ledger.decision(txid)

@@ -50,6 +50,10 @@ STOPPING: Final = "stopping"
 """The detail key of the ``unavailable`` error with which a stopping instance returns a request."""
 
 FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
+LOSS_ADVICE: Final = (
+    "More may be lost than is listed, so compare the whole store before you acknowledge this; see 'A store has lost "
+    "commits' in the manual"
+)
 COPY_ADVICE: Final = (
     "If its data is a copy, never connect it to that cluster, which would send it real requests; see 'Copy a database "
     "to staging' in the manual"
@@ -185,6 +189,11 @@ def payload_mismatch_reason(txid: TxId) -> str:
 def accept_loss_command(name: str) -> str:
     """Return the command that lets participant ``name`` vote again after its store has lost commits."""
     return f"raftcoord txn acknowledge --all --of {name} --as YOUR-NAME"
+
+
+def finish_command(txid: TxId, branch: str) -> str:
+    """Return the command that chooses the outcome of a forgotten branch."""
+    return f"raftcoord txn finish {txid} {branch} committed|aborted --as YOUR-NAME --why REASON"
 
 
 def not_prepared_message(state: BranchState, txid: TxId) -> str:

@@ -11,10 +11,12 @@ from raftcoord.core import losses
 from raftcoord.core.outcome_queries import READ_BARRIER_FAILED_MESSAGE
 from raftcoord.core.tables.commits import Commits
 from raftcoord.core.tables.damages import Damages
+from raftcoord.errors import LocalProtocolError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import Caller, OnAnswer, check_branch_access
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.sessions import Sessions
 from raftcoord.rpc.connection import Connection
 
 
@@ -44,9 +46,12 @@ class StoreStatePublisher:
 class LossHandlers:
     """Handles the requests that concern lost commits."""
 
-    def __init__(self, replica: ReplicatedLedger, handlers: RequestHandlers, env: Env, bounds: NodeBounds) -> None:
+    def __init__(
+        self, replica: ReplicatedLedger, handlers: RequestHandlers, sessions: Sessions, env: Env, bounds: NodeBounds
+    ) -> None:
         self._replica = replica
         self._handlers = handlers
+        self._sessions = sessions
         self._env = env
         self._bounds: Final = bounds
 
@@ -65,5 +70,12 @@ class LossHandlers:
 
     def finish_branch(self, request: FinishBranchRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, branch, verdict, who, _ = request
+        ledger = self._replica.ledger
+        is_known = branch in ledger.participants or self._sessions.is_connected(branch)
+        if not (is_known or self._sessions.is_resource(branch) or ledger.damage(txid, branch)):
+            raise LocalProtocolError(
+                f"nothing was changed: {branch} is neither a participant nor a resource; check the name, and start a "
+                "resource's resolver first"
+            )
         query = losses.choose_outcome(self._replica, txid, branch, verdict, who, self._env.wall_ms())
         self._handlers.run_query(query, answer)

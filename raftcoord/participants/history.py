@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from raftcoord import limits
-from raftcoord.core.participant import BranchState, accept_loss_command
+from raftcoord.core.participant import LOSS_ADVICE, BranchState, accept_loss_command
 from raftcoord.types import TxId
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -69,6 +69,8 @@ class StoreHistory:
         self._recent: OrderedDict[TxId, BranchState] = OrderedDict()
         """This instance's latest votes and commits. They are read only after a loss, to name its transactions."""
         self._lost: list[TxId] = []
+        self.prepared_again: frozenset[TxId] = frozenset()
+        """The lost transactions of which the store still has the vote. The participant finishes them again."""
 
     # -- the evidence ---------------------------------------------------------------------------------------------
 
@@ -117,8 +119,9 @@ class StoreHistory:
             return
         with self._lock:
             expected = {**self._recent, **expected}
-        missing = find_missing(expected, read_states(list(expected)))
-        if missing:
+        found = read_states(list(expected))
+        if missing := find_missing(expected, found):
+            self.prepared_again |= {txid for txid in missing if found[txid] is BranchState.PREPARED}
             self.record_loss(missing)
 
     def record_loss(self, txids: Sequence[TxId]) -> None:
@@ -136,11 +139,12 @@ class StoreHistory:
         if is_new:
             _log.error(
                 "the store of participant %s has lost commits, for example in a failover or a restore. The participant "
-                "applies outcomes, but refuses new transactions. The known lost ones are %s. Repair their data, and "
-                "then run `%s`; see 'A store has lost commits' in the manual",
+                "applies outcomes, but refuses new transactions. Repair its data, and then run `%s`. %s. The known "
+                "lost transactions are %s",
                 self.name,
-                ", ".join(map(str, txids)),
                 accept_loss_command(self.name),
+                LOSS_ADVICE,
+                ", ".join(map(str, txids)),
             )
 
     def get_lost(self) -> list[TxId]:
@@ -152,6 +156,7 @@ class StoreHistory:
         """Forget the loss of ``txids``, which an operator has accepted."""
         with self._lock:
             self._lost = [each for each in self._lost if each not in txids]
+            self.prepared_again = self.prepared_again.difference(txids)
 
     @property
     def has_loss(self) -> bool:

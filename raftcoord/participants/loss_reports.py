@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
+from raftcoord._internal.log_once import warn_once
 from raftcoord.api.losses import LossReport, StoreState
 from raftcoord.api.operations import REPORT_LOSS
 from raftcoord.participants.history import StoreHistory
-from raftcoord.rpc.codes import RpcError
+from raftcoord.rpc.codes import BAD_REQUEST, RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.tls.principals import Role
 from raftcoord.types import TxId
+
+_log: Final = logging.getLogger("raftcoord.participants")
+
+_OLD_NODE_MESSAGE: Final = (
+    "a node of an earlier release cannot record the loss of participant {name}. If all nodes run that release, repair "
+    "the data, and then restart the participant's instances to accept the loss"
+)
 
 
 class LossReports:
@@ -36,23 +45,32 @@ class LossReports:
             self._accept([txid for txid, index in self._recorded.items() if index <= state.applied_index])
 
     def report(self, conn: Connection, on_done: Callable[[], None]) -> None:
-        """Send the unrecorded losses to a node, unless a report is in flight. ``on_done`` follows a success."""
-        txids = self.list_unrecorded()
-        if not txids or self._is_reporting:
+        """Send the unrecorded losses to a node, unless a report is in flight. ``on_done`` follows a success.
+
+        The response also shows whether the operator has acknowledged the others. An idle cluster sends no request that
+        would, and its loss stops the participant's other clusters too.
+        """
+        if self._is_reporting:
             return
+        lost = self.history.get_lost()
+        txids = self.list_unrecorded()
 
         def on_reply(error: RpcError | None, result: Any) -> None:
             self._is_reporting = False
+            if error is not None and error.code == BAD_REQUEST:
+                warn_once(_log, _OLD_NODE_MESSAGE.format(name=self._name))
             match None if error else result:
                 case {"has_loss": True, "index": int(index)}:
                     self._recorded.update(dict.fromkeys(txids, index))
                 case {"has_loss": False}:
-                    self._accept(txids)
+                    self.history.is_stopped_by_cluster = False
+                    self._accept(lost)
                 case _:
                     return
             on_done()
 
-        request = REPORT_LOSS.encode(LossReport(self._name, tuple(txids)))
+        prepared = self.history.prepared_again.intersection(txids)
+        request = REPORT_LOSS.encode(LossReport(self._name, tuple(txids), tuple(sorted(prepared))))
         conn.call(REPORT_LOSS.methods[Role.PARTICIPANT], request, on_reply)
         self._is_reporting = True
 

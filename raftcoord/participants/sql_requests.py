@@ -449,7 +449,7 @@ class SqlRequests(ManagedParticipant):
             action, after = outcome_transition(request, state)
         except (NotPrepared, AlreadyCommitted) as error:
             return error
-        if state is BranchState.UNKNOWN and self._first_parameter == "txid" and self._has_loss():
+        if state is BranchState.UNKNOWN and self._first_parameter == "txid" and self._may_have_lost(request.txid):
             return BranchLost(
                 f"the step of transaction {request.txid} may have run, but its record may be among the lost commits, "
                 "so undo was not called. Look up the txid at the provider, and undo the call by hand"

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import COMMIT, AbortCause, LocalProtocolError, TxId, Verdict
+from raftcoord import COMMIT, AbortCause, LocalProtocolError, TxId, Verdict, testing
 from raftcoord._internal.env import wall_ms
 from raftcoord.api.problems import ProblemKind, find_problems
 from raftcoord.core.tables.commits import Commits
@@ -122,6 +122,7 @@ def test_restarted_instance_reports_the_loss_without_a_request(site: Site, kind:
     with site.serve(make()):
         text = until(site.describe_loss, "the status shows the loss")
         assert f"The known lost transactions are {lost}." in text
+        assert f"{NAME} has acknowledged it, but is damaged" in str(site.client.admin.why(lost))
         assert f"raftcoord txn acknowledge --all --of {NAME}" in text
         assert site.order().cause is AbortCause.UNAVAILABLE
     with site.serve(make()):
@@ -133,6 +134,47 @@ def test_restarted_instance_reports_the_loss_without_a_request(site: Site, kind:
         assert not site.describe_loss()
 
 
+def test_second_restore_is_detected_before_any_new_commit(site: Site, tmp_path: Path) -> None:
+    with site.serve(Shop(NAME, site.url)):
+        copy_file(site.file, oldest := tmp_path / "oldest.db")
+        site.wait_until_recorded(first := site.order().txid)
+        site.back_up()
+        site.wait_until_recorded(site.order().txid)
+    site.restore()
+    with site.serve(Shop(NAME, site.url)):
+        until(site.describe_loss, "the first loss")
+        site.accept_loss()
+    copy_file(oldest, site.file)
+    with site.serve(Shop(NAME, site.url)):
+        assert str(first) in until(site.describe_loss, "the second loss")
+
+
+def test_acknowledgement_reaches_an_instance_without_requests(site: Site) -> None:
+    """Its loss also stops the participant's other clusters."""
+    with site.serve(shop := Shop(NAME, site.url)):
+        site.back_up()
+        assert site.order().committed
+        site.restore()
+        assert not shop.prepare(TxId.new(), ADD)
+        assert not site.order().committed
+        until(site.describe_loss, "the status shows the loss")
+        site.accept_loss()
+        until(lambda: shop.prepare(TxId.new(), ADD), "the participant votes again")
+
+
+def test_loss_in_a_test_cluster_does_not_stop_the_next_participant(site: Site) -> None:
+    with testing.cluster() as cluster:
+        client = cluster.client()
+        cluster.serve(lambda: Shop(NAME, site.url), NAME)
+        site.back_up()
+        assert client.submit({NAME: ADD}, wait="completed").committed
+        site.restore()
+        assert not client.submit({NAME: ADD}).committed
+        until(lambda: client.admin.damages().pending, "the loss is recorded")
+        cluster.serve(lambda: Shop(NAME, site.url), NAME, reset=True)
+        assert client.submit({NAME: ADD}).committed
+
+
 def test_commit_of_a_lost_vote_stops_a_restarted_instance(site: Site) -> None:
     with site.serve(Shop(NAME, site.url)):
         site.nodes.append(Decide(txid := TxId.new(), COMMIT, (NAME,), "", "", wall_ms()))
@@ -140,6 +182,17 @@ def test_commit_of_a_lost_vote_stops_a_restarted_instance(site: Site) -> None:
         assert site.order().cause is AbortCause.UNAVAILABLE
         site.accept_loss()
         assert site.order().committed
+
+
+def test_transaction_whose_vote_is_lost_cannot_commit_after_the_repair(site: Site) -> None:
+    with site.serve(shop := Shop(NAME, site.url)):
+        site.back_up()
+        txid = TxId.new()
+        assert shop.prepare(txid, ADD)
+        site.restore()
+        assert site.order().cause is AbortCause.UNAVAILABLE
+        until(site.describe_loss, "the status shows the loss")
+        assert not site.client.decide(txid, COMMIT, [NAME]).committed
 
 
 def test_commit_from_before_a_replacement_is_damage_but_no_loss(site: Site) -> None:
@@ -151,8 +204,8 @@ def test_commit_from_before_a_replacement_is_damage_but_no_loss(site: Site) -> N
 
 
 def test_abort_of_an_unknown_remote_step_is_damage_only_after_a_loss(site: Site) -> None:
-    def abort() -> TxId:
-        site.nodes.append(Decide(txid := TxId.new(), Verdict.ABORT, (NAME,), "declined", "", wall_ms()))
+    def abort(ms: int | None = None) -> TxId:
+        site.nodes.append(Decide(txid := TxId.new(ms), Verdict.ABORT, (NAME,), "declined", "", wall_ms()))
         return txid
 
     with site.serve(Charge(NAME, site.url)):
@@ -165,6 +218,10 @@ def test_abort_of_an_unknown_remote_step_is_damage_only_after_a_loss(site: Site)
         damage = until(lambda: site.nodes.ledger.damage(unknown, NAME), "the abort is delivered")
         assert "undo was not called" in damage.what
         assert site.nodes.outstanding(unknown) == (NAME,)
+        assert site.order().cause is AbortCause.UNAVAILABLE
+        refused = abort(wall_ms() + 1_000)
+        until(lambda: not site.nodes.outstanding(refused), "a later order's abort is acknowledged")
+        assert site.nodes.ledger.damage(refused, NAME) is None
         site.accept_loss()
         assert site.nodes.outstanding(unknown) == ()
 
@@ -192,6 +249,7 @@ def test_forgotten_branch_of_a_restored_store_waits_for_the_operator(
     site.restore()
     with site.serve(Shop(NAME, site.url)):
         until(site.describe_loss, "the status shows the loss")
+        assert "Do not repair it by hand" in site.nodes.damages()[0].what
         site.accept_loss()
     site.nodes.append(AdvanceHorizon(txid.ms + 2))
     caplog.clear()
@@ -206,13 +264,22 @@ def test_forgotten_branch_of_a_restored_store_waits_for_the_operator(
         site.client.admin.finish_branch(txid, NAME, Verdict(not verdict), "bob", "a guess")
 
 
+def test_outcome_can_be_chosen_before_the_participant_starts(site: Site) -> None:
+    """The repair of the other branches has removed the evidence of the loss."""
+    txid = leave_prepared(site)
+    site.nodes.append(AdvanceHorizon(txid.ms + 1))
+    site.client.admin.finish_branch(txid, NAME, COMMIT, "ann", "the order table has it")
+    with site.serve(Shop(NAME, site.url)):
+        until(lambda: site.list_calls() == ["confirm", "confirm"], "the branch is committed")
+
+
 def test_forgotten_branch_is_cancelled_after_an_ordinary_outage(site: Site) -> None:
     txid = leave_prepared(site)
     with pytest.raises(LocalProtocolError, match="is not forgotten"):
         site.client.admin.finish_branch(txid, NAME, COMMIT, "ann", "a guess")
     site.nodes.append(AdvanceHorizon(txid.ms + 1))
-    with pytest.raises(LocalProtocolError, match="does not wait for an operator"):
-        site.client.admin.finish_branch(txid, NAME, COMMIT, "ann", "a guess")
+    with pytest.raises(LocalProtocolError, match="neither a participant nor a resource"):
+        site.client.admin.finish_branch(txid, "shoq", COMMIT, "ann", "a guess")
     with site.serve(Shop(NAME, site.url)):
         until(lambda: site.list_calls() == ["confirm", "cancel"], "the branch is cancelled")
     assert site.nodes.damages() == []

@@ -28,6 +28,12 @@ from raftcoord.types import TxId
 KEPT_MAX: Final = 5
 """How many commits are kept for each branch. The nodes record theirs separately, so the last may not be the newest."""
 
+RESOURCE_PERIOD_MS: Final = 6 * 3_600_000
+"""A resource keeps only its latest commit of each such period (ms).
+
+Programs continue to commit in a restored database, and would otherwise replace the evidence before a resolver reads it.
+"""
+
 ROWS_MAX: Final = 8_192
 """How many branches the table holds. A rule depends on this value, so it must never change."""
 
@@ -86,19 +92,26 @@ class Commits(Table):
         latest = self.by_branch.get(branch)
         return latest.txids if latest is not None and latest.bound_ms == bound_ms else ()
 
-    def clear(self, branch: str) -> None:
-        """Stop expecting the commits of ``branch``, because an operator has accepted their loss."""
-        if self.by_branch.pop(branch, None) is not None:
-            self.pending.puts.pop(branch, None)
-            self.pending.deletes[branch] = None
+    def discard(self, branch: str, txid: TxId) -> None:
+        """Stop expecting a commit, because an operator has accepted its loss."""
+        latest = self.by_branch.get(branch)
+        if latest is not None and txid in latest.txids:
+            self._put(latest._replace(txids=tuple(each for each in latest.txids if each != txid)))
+
+    def _put(self, latest: LatestCommits) -> None:
+        self.by_branch[latest.branch] = self.pending.puts[latest.branch] = latest
 
     def _record_commit(self, command: RecordCommit, term: int, index: int) -> ApplyResult:
         branch, bound_ms, txid = command
         known = self.get_txids(branch, bound_ms)
         if txid in known or (branch not in self.by_branch and len(self.by_branch) >= ROWS_MAX):
             return UNCHANGED
-        txids = (*known, txid)[-KEPT_MAX:]
-        self.by_branch[branch] = self.pending.puts[branch] = LatestCommits(branch, bound_ms, txids)
+        txids = (*known, txid)
+        if not bound_ms:
+            txids = tuple({each.ms // RESOURCE_PERIOD_MS: each for each in sorted(txids)}.values())
+        if txids[-KEPT_MAX:] == known:
+            return UNCHANGED
+        self._put(LatestCommits(branch, bound_ms, txids[-KEPT_MAX:]))
         return CHANGED
 
     commands: ClassVar[dict[int, CommandKind]] = {27: CommandKind(RecordCommit, _record_commit)}

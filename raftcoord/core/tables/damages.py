@@ -309,7 +309,7 @@ class Damages(Table):
         is_kept = is_kept_loss or damage.chosen is not None
         self.put(damage._replace(acknowledged_by=command.who, settled_ms=0 if is_kept else max(1, command.at_ms)))
         if is_kept_loss:
-            self.ledger[Commits].clear(damage.branch)
+            self.ledger[Commits].discard(damage.branch, damage.txid)
 
     def _choose_outcome(self, command: ChooseOutcome, term: int, index: int) -> ApplyResult:
         txid, branch, verdict, who, at_ms = command

@@ -10,6 +10,7 @@ from __future__ import annotations
 import abc
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from raftcoord import limits
@@ -19,7 +20,7 @@ from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, decode_entry_header
 from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
 from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
-from raftcoord.core.tables.commits import KEPT_MAX, Commits, RecordCommit
+from raftcoord.core.tables.commits import KEPT_MAX, RESOURCE_PERIOD_MS, Commits, RecordCommit
 from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
@@ -183,6 +184,9 @@ class CommitsModel(TableModel):
                 txids = self.latest[branch][1]
                 if txid not in txids:
                     txids.append(txid)
+                if bound_ms == 0:
+                    periods = groupby(sorted(txids), key=lambda each: each.ms // RESOURCE_PERIOD_MS)
+                    txids[:] = [max(same_period) for _, same_period in periods]
                 del txids[:-KEPT_MAX]
 
     def expected_contents(self) -> Any:
@@ -241,7 +245,8 @@ class DamagesModel(TableModel):
 
     def _settle(self, key: tuple[TxId, str]) -> None:
         if key in self._losses and self.models[VersionModel].version >= LOSSES_VERSION:
-            self.models[CommitsModel].latest.pop(key[1], None)
+            _, txids = self.models[CommitsModel].latest.get(key[1], (0, []))
+            txids[:] = [txid for txid in txids if txid != key[0]]
         elif key not in self.chosen:
             self._settled.add(key)
 
