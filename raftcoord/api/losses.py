@@ -28,19 +28,21 @@ class StoreState(NamedTuple):
     Attributes:
         has_loss: Whether the store has a loss that no operator has acknowledged.
         commits: The latest commits that the store has acknowledged.
+        votes: The newest committed transactions that it has not acknowledged. Only the first notification has them.
     """
 
     applied_index: int
     has_loss: bool
     commits: tuple[TxId, ...]
+    votes: tuple[TxId, ...]
 
     @classmethod
     def read(cls, params: list[Any]) -> StoreState:
         """Parse the notification's parameters. Raises LocalProtocolError."""
         match params:
-            case [int(index), bool(has_loss), list(commits), *_]:
-                return cls(index, has_loss, tuple(read_txids(commits)))
-        raise LocalProtocolError(f"the parameters of {STORE_STATE} must be an index, a boolean and a list of txids")
+            case [int(index), bool(has_loss), list(commits), list(votes), *_]:
+                return cls(index, has_loss, tuple(read_txids(commits)), tuple(read_txids(votes)))
+        raise LocalProtocolError(f"the parameters of {STORE_STATE} must be an index, a boolean and two lists of txids")
 
 
 class LossReport(NamedTuple):
@@ -48,7 +50,8 @@ class LossReport(NamedTuple):
 
     ``prepared`` are those of them that it still has as prepared.
 
-    The response has the node's log ``index``, and ``has_loss``: whether an operator must still acknowledge a loss.
+    The response has ``has_loss``: whether an operator must still acknowledge a loss, or other damage of these
+    transactions. If the ledger has that as a loss, the response also has the node's log ``index``.
     """
 
     branch: Annotated[str, fields.BRANCH]

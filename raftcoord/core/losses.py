@@ -12,12 +12,15 @@ The functions that return a Query are run like those in outcome_queries.py.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from raftcoord.core.outcome_queries import AppliedState, Propose, Query, abort_command, final_status, read_barrier
 from raftcoord.core.participant import LOSS_ADVICE
 from raftcoord.core.repairs import damage_limit_message
+from raftcoord.core.tables.commits import KEPT_MAX
 from raftcoord.core.tables.damages import LOSS_CODE, ChooseOutcome, Damages, Heuristic
+from raftcoord.core.tables.decisions import Decisions
 from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, Overloaded, Unavailable
 from raftcoord.types import State, TxId, Verdict
 
@@ -26,6 +29,8 @@ _PREPARED_TEXT: Final = (
     f"{LOSS_CODE}its store has lost this commit, but still has the vote. Do not repair it by hand, because the "
     f"participant finishes the branch again. {LOSS_ADVICE}"
 )
+_OPEN_SCANNED_MAX: Final = 2_000
+"""How many open decisions an instance's hello may read, so that it does not delay transactions."""
 _UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; it is safe to repeat the request"
 
 
@@ -37,6 +42,21 @@ def is_from_replaced_store(applied: AppliedState, txid: TxId, branch: str) -> bo
     binding = applied.ledger.participants.get(branch)
     decision = applied.ledger.decision(txid)
     return binding is not None and decision is not None and decision.at_ms < binding.at_ms
+
+
+def list_open_commits(applied: AppliedState, branch: str) -> tuple[TxId, ...]:
+    """Return the newest committed transactions whose acknowledgement the ledger lacks for participant ``branch``.
+
+    Its store must have their votes. An instance that restarts right after a loss may find nothing else missing.
+    """
+    found = (
+        decision.txid
+        for decision in islice(applied.ledger[Decisions].iter_newest_open(), _OPEN_SCANNED_MAX)
+        if decision.verdict is Verdict.COMMIT
+        and branch in decision.outstanding
+        and not is_from_replaced_store(applied, decision.txid, branch)
+    )
+    return tuple(islice(found, KEPT_MAX))
 
 
 def report_loss(
@@ -61,7 +81,14 @@ def report_loss(
             yield Propose(Heuristic(txid, branch, _PREPARED_TEXT if txid in prepared else _LOST_TEXT, now_ms))
         except NotKnown:
             raise Unavailable(_UNCONFIRMED_MESSAGE) from None
-    return {"index": applied.applied_index, "has_loss": bool(applied.ledger[Damages].get_losses(branch).open)}
+    if applied.ledger[Damages].get_losses(branch).open:
+        return {"has_loss": True, "index": applied.applied_index}
+    return {"has_loss": any(_has_open_damage(applied, txid, branch) for txid in txids)}
+
+
+def _has_open_damage(applied: AppliedState, txid: TxId, branch: str) -> bool:
+    damage = applied.ledger.damage(txid, branch)
+    return damage is not None and not damage.acknowledged_by and not is_from_replaced_store(applied, txid, branch)
 
 
 def choose_outcome(

@@ -89,7 +89,8 @@ class AckBatcher:
         if self._is_recordable_commit(txid, name):
             if not self._resource_commits:
                 self._timers.call_after(_RESOURCE_DELAY_MS, lambda: self._propose_commits(self._resource_commits))
-            self._resource_commits[name] = RecordCommit(name, 0, txid)
+            command = RecordCommit(name, 0, txid)  # the resolver needs the greatest txid, not the last
+            self._resource_commits[name] = max(command, self._resource_commits.get(name, command))
 
     def _is_recordable_commit(self, txid: TxId, branch: str) -> bool:
         ledger = self._replica.ledger

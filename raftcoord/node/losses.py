@@ -38,8 +38,9 @@ class StoreStatePublisher:
         commits = ledger[Commits].get_txids(self._name, self._bound_ms)
         # The whole summary is compared, so that a loss counts that was recorded and acknowledged between two requests.
         if (known_losses, commits) != self._sent:
+            votes = losses.list_open_commits(self._replica, self._name) if self._sent is None else ()
             self._sent = (known_losses, commits)
-            state = StoreState(self._replica.applied_index, bool(known_losses.open), commits)
+            state = StoreState(self._replica.applied_index, bool(known_losses.open), commits, votes)
             self._conn.notify(STORE_STATE, list(state))
 
 

@@ -38,6 +38,7 @@ Polling is needed because another cluster's batch can release a lock and complet
 class SeveralClusters(Participant):
     """A participant that can store the branches of several clusters."""
 
+    _reconnects = True
     _has_threads = False
     """Whether requests run in the participant's own threads; see ``_start_threads``."""
 
@@ -83,6 +84,8 @@ class ClusterPart(Participant):
     If ``is_first`` is true, this part takes over any state that the participant stored while it served only one
     cluster. ``owners`` maps each pending request to the part that received it, and is shared by all parts.
     """
+
+    _reconnects = True
 
     def __init__(self, whole: SeveralClusters, name: str, is_first: bool, owners: dict[int, ClusterPart]) -> None:
         self._whole = whole

@@ -32,7 +32,10 @@ from raftcoord.types import TxId
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _REPORTED_MAX: Final = 16
-"""How many of the commits that the nodes have named are expected at a time."""
+"""How many of the branches that the nodes have named are expected at a time."""
+
+_LOST_MAX: Final = 5 * limits.LOST_NAMED_MAX
+"""How many lost transactions are kept. Those that the nodes name must fit too, or they would stop the votes again."""
 
 States = Mapping[TxId, BranchState]
 ReadStates = Callable[[Sequence[TxId]], States]
@@ -65,7 +68,7 @@ class StoreHistory:
         self._lock = threading.Lock()
         self._votes: set[TxId] = set()
         self._last_commit: TxId | None = None
-        self._reported: list[TxId] = []
+        self._reported: dict[TxId, BranchState] = {}
         self._recent: OrderedDict[TxId, BranchState] = OrderedDict()
         """This instance's latest votes and commits. They are read only after a loss, to name its transactions."""
         self._lost: list[TxId] = []
@@ -78,7 +81,7 @@ class StoreHistory:
         """Return the branches that the store must have. Call this before the store's transaction begins."""
         with self._lock:
             expected = dict.fromkeys(self._votes, BranchState.PREPARED)
-            expected.update(dict.fromkeys(self._reported, BranchState.COMMITTED))
+            expected.update(self._reported)
             if self._last_commit is not None:
                 expected[self._last_commit] = BranchState.COMMITTED
             return expected
@@ -88,7 +91,7 @@ class StoreHistory:
         with self._lock:
             self._votes.difference_update(seen)
             self._votes.add(txid)
-            self._reported = [each for each in self._reported if each not in seen]
+            self._drop_reported(seen)
             self._remember(txid, BranchState.PREPARED)
 
     def record_commit(self, txid: TxId) -> None:
@@ -99,10 +102,23 @@ class StoreHistory:
 
     def expect_commits(self, txids: Sequence[TxId]) -> None:
         """Expect the commits that a node has recorded for any instance."""
+        self._expect(txids, BranchState.COMMITTED)
+
+    def expect_votes(self, txids: Sequence[TxId]) -> None:
+        """Expect the votes of committed transactions, whose commits the store may not have applied yet."""
+        self._expect(txids, BranchState.PREPARED)
+
+    def _expect(self, txids: Sequence[TxId], state: BranchState) -> None:
         with self._lock:
-            known = {*self._reported, *self._lost}
-            new = [each for each in txids if each not in known and self._recent.get(each) is not BranchState.COMMITTED]
-            self._reported = [*self._reported, *new][-_REPORTED_MAX:]
+            for txid in txids:
+                known = (self._recent.get(txid), self._reported.get(txid))
+                if txid not in self._lost and state not in known and BranchState.COMMITTED not in known:
+                    self._reported[txid] = state
+            self._drop_reported(list(self._reported)[:-_REPORTED_MAX])
+
+    def _drop_reported(self, txids: Collection[TxId]) -> None:
+        for txid in txids:
+            self._reported.pop(txid, None)
 
     def _remember(self, txid: TxId, state: BranchState) -> None:
         if self._recent.get(txid) is not BranchState.COMMITTED:  # another thread may have recorded the commit first
@@ -128,9 +144,9 @@ class StoreHistory:
         """Stop voting, because the store lacks the votes or commits of ``txids``."""
         with self._lock:
             is_new = not self._lost
-            self._lost = list(dict.fromkeys([*self._lost, *txids]))[: limits.LOST_NAMED_MAX]
+            self._lost = list(dict.fromkeys([*self._lost, *txids]))[:_LOST_MAX]
             self._votes.difference_update(txids)
-            self._reported = [each for each in self._reported if each not in txids]
+            self._drop_reported(txids)
             if self._last_commit in txids:
                 self._last_commit = None
             for txid in txids:

@@ -145,6 +145,9 @@ class Participant(abc.ABC):
     top of this module.
     """
 
+    _reconnects = False
+    """Whether the participant is known to reconnect after an outage. ``serve`` recreates any other."""
+
     def identity(self) -> str:
         """Return the identity of the stored state as 32 hexadecimal digits (obligation 10).
 

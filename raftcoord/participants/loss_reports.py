@@ -38,6 +38,10 @@ class LossReports:
         """Return the lost transactions that no node has confirmed."""
         return [txid for txid in self.history.get_lost() if txid not in self._recorded]
 
+    def forget_records(self) -> None:
+        """Report the losses again before a node's state may end them. Call this for each new connection."""
+        self._recorded.clear()
+
     def apply_state(self, state: StoreState) -> None:
         """Apply the last state of the node whose request is next. Another node may lag behind it, or be ahead."""
         self.history.is_stopped_by_cluster = state.has_loss
@@ -45,15 +49,15 @@ class LossReports:
             self._accept([txid for txid, index in self._recorded.items() if index <= state.applied_index])
 
     def report(self, conn: Connection, on_done: Callable[[], None]) -> None:
-        """Send the unrecorded losses to a node, unless a report is in flight. ``on_done`` follows a success.
+        """Send the lost transactions to a node, unless a report is in flight. ``on_done`` follows a success.
 
-        The response also shows whether the operator has acknowledged the others. An idle cluster sends no request that
-        would, and its loss stops the participant's other clusters too.
+        The response also shows whether the operator has acknowledged them. An idle cluster sends no request that
+        would, and its loss stops the participant's other clusters too. Recorded ones are sent again, because a restored
+        ledger may lack them.
         """
         if self._is_reporting:
             return
-        lost = self.history.get_lost()
-        txids = self.list_unrecorded()
+        txids = self.history.get_lost()
 
         def on_reply(error: RpcError | None, result: Any) -> None:
             self._is_reporting = False
@@ -64,7 +68,7 @@ class LossReports:
                     self._recorded.update(dict.fromkeys(txids, index))
                 case {"has_loss": False}:
                     self.history.is_stopped_by_cluster = False
-                    self._accept(lost)
+                    self._accept(txids)
                 case _:
                     return
             on_done()

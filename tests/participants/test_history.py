@@ -52,6 +52,15 @@ def test_every_lost_vote_is_detected_and_nothing_else(seed: int) -> None:
     assert set(history.get_lost()) <= set(lost)
 
 
+def test_commits_that_the_nodes_name_are_reported_after_a_large_loss() -> None:
+    history = StoreHistory("shop")
+    for _ in range(300):
+        history.record_commit(TxId.new())
+    history.expect_commits([named := TxId.new()])
+    history.verify(lambda txids: dict.fromkeys(txids, BranchState.UNKNOWN))
+    assert named in history.get_lost()
+
+
 def test_pruned_and_aborted_branches_are_not_lost() -> None:
     txid = TxId.new()
     for found in (BranchState.EXPIRED, BranchState.ABORTED, BranchState.COMMITTED):

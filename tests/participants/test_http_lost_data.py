@@ -104,7 +104,6 @@ def test_other_data_is_an_outage_until_the_original_is_back(
                 finish(txid)
         assert shop.adapter.prepared() == (txid,)
         assert "Restore the service's original data" in shop.adapter.state_trouble()
-    assert shop.adapter.identity() != identity
     with pytest.raises(AnotherState):
         shop.adapter._join({"cluster": CLUSTER}, wait_s=0)
     assert (shop.count_branches(), shop.service.branches.join({})) == (0, joined)

@@ -17,6 +17,7 @@ from raftcoord import COMMIT, AbortCause, LocalProtocolError, TxId, Verdict, tes
 from raftcoord._internal.env import wall_ms
 from raftcoord.api.problems import ProblemKind, find_problems
 from raftcoord.core.tables.commits import Commits
+from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.participants import worker
@@ -193,6 +194,20 @@ def test_transaction_whose_vote_is_lost_cannot_commit_after_the_repair(site: Sit
         assert site.order().cause is AbortCause.UNAVAILABLE
         until(site.describe_loss, "the status shows the loss")
         assert not site.client.decide(txid, COMMIT, [NAME]).committed
+
+
+def test_loss_that_the_ledger_has_as_other_damage_needs_the_operator_too(site: Site) -> None:
+    """A node of the previous release records the commit of a lost vote as ordinary damage."""
+    with site.serve(shop := Shop(NAME, site.url)):
+        site.back_up()
+        txid = TxId.new()
+        assert shop.prepare(txid, ADD)
+        site.nodes.append(Heuristic(txid, NAME, "told to commit, it answered not_prepared", wall_ms()))
+        site.restore()
+        for _ in range(5):
+            assert site.order().cause is AbortCause.UNAVAILABLE
+        site.accept_loss()
+        until(lambda: site.order().committed, "the participant votes again")
 
 
 def test_commit_from_before_a_replacement_is_damage_but_no_loss(site: Site) -> None:

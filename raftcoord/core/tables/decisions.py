@@ -288,6 +288,10 @@ class Decisions(Table):
         """Iterate over the decisions that have an outstanding branch, in log order."""
         return iter(tuple(self._open.values()))
 
+    def iter_newest_open(self) -> Iterator[Decision]:
+        """Iterate over the open decisions, newest first. The table must not change during the iteration."""
+        return reversed(self._open.values())
+
     def open_since(self, index: int) -> list[Decision]:
         """Return the open decisions recorded after log index ``index``, oldest first.
 

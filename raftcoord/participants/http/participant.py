@@ -26,7 +26,14 @@ from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Dispatcher, RequestSource
 from raftcoord.participants.history import StoreHistory
 from raftcoord.participants.http.guard import ServiceGuard
-from raftcoord.participants.http.protocol import JoinReply, ServiceState, join_service, read_state, read_vote
+from raftcoord.participants.http.protocol import (
+    JoinReply,
+    ServiceState,
+    join_service,
+    list_prepared,
+    read_state,
+    read_vote,
+)
 from raftcoord.participants.interface import (
     AlreadyCommitted,
     BranchLost,
@@ -60,6 +67,8 @@ class HttpParticipant(Participant):
     ``calls`` is the executor for the HTTP requests. The default is a pool of CALLS_MAX threads.
     """
 
+    _reconnects = True
+
     look_s: ClassVar = 0.003
     """Seconds that ``run`` waits for a response when no reply callback is set (conformance suite and simulator)."""
 
@@ -82,9 +91,11 @@ class HttpParticipant(Participant):
     # -- the interface --------------------------------------------------------------------------------------------
 
     def identity(self) -> str:
-        """Return the identity that the service stored when it first responded."""
-        self._load_identity()
-        return self._guard.identity
+        """Return the service's identity. ``serve`` restarts an adapter whose service changes before it is admitted."""
+        if not self._guard.identity:
+            self._load_identity()
+            return self._guard.identity
+        return list_prepared(self._service, CALL_S).identity
 
     def cluster(self) -> str:
         """Return the cluster id in the service's last response to POST join, or ""."""

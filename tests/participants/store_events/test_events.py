@@ -10,6 +10,7 @@ import pytest
 
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.serve import serve_in_thread
+from tests.databases.connections import nightly
 from tests.participants.store_events.judge import CASES, Case, judge
 from tests.participants.store_events.site import Site
 from tests.participants.store_events.stock import make_stock
@@ -34,10 +35,6 @@ SAMPLE = (
     "http/older/reconnect/order",
 )
 
-KEEPS_WRONG_IDENTITY = pytest.mark.xfail(
-    reason="an instance that no node has admitted keeps the identity of the wrong store", strict=True
-)
-
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts an instance, and waits for its sweeps")]
 
 
@@ -49,10 +46,7 @@ def start_store() -> Iterator[Callable[[str], Store]]:
 
 
 def list_marks(case: Case) -> list[pytest.MarkDecorator]:
-    marks = [] if case.name in SAMPLE else [pytest.mark.nightly]
-    if case.name.startswith(("http/emptied/restart", "http/moved/restart")):
-        marks.append(KEEPS_WRONG_IDENTITY)
-    return marks
+    return [] if case.name in SAMPLE else [pytest.mark.nightly]
 
 
 @pytest.mark.parametrize(
@@ -62,15 +56,13 @@ def test_event_stops_orders_until_the_way_back(start_store: Callable[[str], Stor
     judge(start_store(case.store), case)
 
 
-@pytest.mark.nightly
-@pytest.mark.xfail(reason="an order can commit before the nodes have recorded the lost commits", strict=False)
-@pytest.mark.parametrize("name", ["sqlite", "postgresql", "redis", "mongodb", "http"])
+@pytest.mark.parametrize("name", ["sqlite", *nightly("postgresql", "redis", "mongodb", "http")])
 def test_restart_right_after_lost_commits_stops_orders(start_store: Callable[[str], Store], name: str) -> None:
     judge(start_store(name), Case(name, "older", "restart", "order", restarts_at_once=True))
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("name", [pytest.param("sqlite", marks=KEEPS_WRONG_IDENTITY), "redis", "mongodb"])
+@pytest.mark.parametrize("name", ["sqlite", "redis", "mongodb"])
 def test_instance_recovers_if_the_data_returns_during_its_start(start_store: Callable[[str], Store], name: str) -> None:
     store = start_store(name)
     other = store.make_other_installation("stock")
