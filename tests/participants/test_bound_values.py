@@ -50,7 +50,8 @@ def test_later_branches_compile_no_statement(shop: Shop) -> None:
         return sqlite3.SQLITE_OK
 
     shop._sessions.get_session().connection.set_authorizer(authorize)
-    run_branches(shop)
+    for _ in range(2):  # the first round has no earlier commit to check, so its statements differ
+        run_branches(shop)
     assert compiled
     compiled.clear()
     run_branches(shop)
