@@ -23,7 +23,7 @@ LOST: Final = "lost"
 
 
 class StoreState(NamedTuple):
-    """What a node's ledger has about a participant's store, as of the log entry ``applied_index``.
+    """A node's record of a participant's store, as of the log entry ``applied_index``.
 
     Attributes:
         has_loss: Whether the store has a loss that no operator has acknowledged.

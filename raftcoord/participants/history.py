@@ -43,7 +43,7 @@ ReadStates = Callable[[Sequence[TxId]], States]
 
 
 def find_missing(expected: States, found: States) -> list[TxId]:
-    """Return the ``expected`` branches whose vote or commit the store lacks. A pruned record is no loss."""
+    """Return the ``expected`` branches whose vote or commit the store lacks. A pruned record is not lost."""
     return [
         txid
         for txid, state in expected.items()
@@ -53,7 +53,7 @@ def find_missing(expected: States, found: States) -> list[TxId]:
 
 
 class StoreHistory:
-    """What one cluster's branches prove about a participant's store. All methods are thread-safe.
+    """The branches of one cluster that a participant's store must contain. All methods are thread-safe.
 
     Attributes:
         name: The participant's name, for messages.

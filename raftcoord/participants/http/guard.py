@@ -317,8 +317,8 @@ class ServiceGuard:
     def _describe_another_state(self) -> AnotherState:
         return AnotherState(
             f"{self._service.url} no longer has the identity {self.identity[:8]}, so its data was emptied or replaced. "
-            "Restore the service's original data. If that is lost, restart the adapter, and accept the new data with "
-            "`raftcoord participant replace`"
+            "Check the URL, and copy what the service has now. Restore the service's original data. If that is lost, "
+            "restart the adapter, and accept the new data with `raftcoord participant replace`"
         )
 
 
