@@ -33,6 +33,7 @@ class LossReports:
         self._recorded: dict[TxId, int] = {}
         """For each lost transaction that the ledger has, a log index at which its loss was not yet acknowledged."""
         self._is_reporting = False
+        self._newest_index = 0
 
     def list_unrecorded(self) -> list[TxId]:
         """Return the lost transactions that no node has confirmed."""
@@ -43,7 +44,10 @@ class LossReports:
         self._recorded.clear()
 
     def apply_state(self, state: StoreState) -> None:
-        """Apply the last state of the node whose request is next. Another node may lag behind it, or be ahead."""
+        """Apply the last state of the node whose request is next. It is ignored if that node lags behind another."""
+        if state.applied_index < self._newest_index:
+            return
+        self._newest_index = state.applied_index
         self.history.is_stopped_by_cluster = state.has_loss
         if self._recorded and not state.has_loss:
             self._accept([txid for txid, index in self._recorded.items() if index <= state.applied_index])

@@ -8,8 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from raftcoord import TxId
+from raftcoord.api.losses import StoreState
 from raftcoord.core.participant import BranchState
 from raftcoord.participants.history import StoreHistory, find_missing
+from raftcoord.participants.loss_reports import LossReports
 
 THREADS = 4
 
@@ -66,3 +68,10 @@ def test_pruned_and_aborted_branches_are_not_lost() -> None:
     for found in (BranchState.EXPIRED, BranchState.ABORTED, BranchState.COMMITTED):
         assert not find_missing({txid: BranchState.PREPARED}, {txid: found})
     assert find_missing({txid: BranchState.COMMITTED}, {txid: BranchState.PREPARED}) == [txid]
+
+
+def test_lagging_node_does_not_end_a_stop() -> None:
+    reports = LossReports("shop", StoreHistory())
+    for index, has_loss, is_stopped in ((20, True, True), (10, False, True), (30, False, False), (20, True, False)):
+        reports.apply_state(StoreState(index, has_loss, (), ()))
+        assert reports.history.has_loss == is_stopped
