@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import signal
 import sys
@@ -27,6 +28,7 @@ def test_lock_is_released_after_any_interrupt() -> None:
             counted.append(number)
 
     before = signal.signal(signal.SIGALRM, raised)
+    gc.disable()  # an interrupt in a finalizer or a collection's callback is ignored, and the loop would never end
     try:
         for moment in range(2_000):
             try:
@@ -38,6 +40,7 @@ def test_lock_is_released_after_any_interrupt() -> None:
                 assert lock.acquire(blocking=False)
                 lock.release()
     finally:
+        gc.enable()
         signal.signal(signal.SIGALRM, before)
 
 
