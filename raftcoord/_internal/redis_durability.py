@@ -50,8 +50,8 @@ def describe_redis_risk(
 def _list_steps(wrong: Mapping[str, str], info: Mapping[str, Any], durable_run_id: str) -> list[str]:
     """Return the steps that correct the settings without losing data.
 
-    Both ways to switch the append-only file on can destroy data. CONFIG SET replaces the file with what is in memory,
-    and a restart replaces the memory with what is in the file. Each warning precedes its command, because logs and
+    Both ways to switch the append-only file on can destroy data. CONFIG SET overwrites the file from memory, and a
+    restart discards the data in memory and loads the file. Each warning precedes its command, because logs and
     status reports shorten long messages.
     """
     steps = []

@@ -17,7 +17,7 @@ from typing import Final
 
 from raftcoord.core.outcome_queries import AppliedState, Propose, Query, abort_command, final_status, read_barrier
 from raftcoord.core.participant import LOSS_ADVICE
-from raftcoord.core.repairs import damage_limit_message
+from raftcoord.core.repairs import RECORD_UNCONFIRMED_MESSAGE, damage_limit_message
 from raftcoord.core.tables.commits import KEPT_MAX
 from raftcoord.core.tables.damages import LOSS_CODE, ChooseOutcome, Damages, Heuristic
 from raftcoord.core.tables.decisions import Decisions
@@ -31,7 +31,6 @@ _PREPARED_TEXT: Final = (
 )
 _OPEN_SCANNED_MAX: Final = 2_000
 """How many open decisions an instance's hello may read, so that it does not delay transactions."""
-_UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; it is safe to repeat the request"
 
 
 def is_from_replaced_store(applied: AppliedState, txid: TxId, branch: str) -> bool:
@@ -80,7 +79,7 @@ def report_loss(
                 yield Propose(abort_command(applied, txid, reason, AbortCause.DECIDED_ELSEWHERE, now_ms))
             yield Propose(Heuristic(txid, branch, _PREPARED_TEXT if txid in prepared else _LOST_TEXT, now_ms))
         except NotKnown:
-            raise Unavailable(_UNCONFIRMED_MESSAGE) from None
+            raise Unavailable(RECORD_UNCONFIRMED_MESSAGE) from None
     if applied.ledger[Damages].get_losses(branch).open:
         return {"has_loss": True, "index": applied.applied_index}
     return {"has_loss": any(_has_open_damage(applied, txid, branch) for txid in txids)}
@@ -106,7 +105,7 @@ def choose_outcome(
         try:
             yield Propose(ChooseOutcome(txid, branch, verdict, who, now_ms))
         except NotKnown:
-            raise Unavailable(_UNCONFIRMED_MESSAGE) from None
+            raise Unavailable(RECORD_UNCONFIRMED_MESSAGE) from None
         damage = applied.ledger.damage(txid, branch)
     if damage is not None and damage.chosen is not verdict:
         raise LocalProtocolError(

@@ -40,7 +40,7 @@ from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, NotYet, Over
 from raftcoord.limits import ClockBounds
 from raftcoord.types import BranchesByTxid, NodeName, TxId, Verdict
 
-_RECORD_UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; it is safe to repeat the request"
+RECORD_UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; it is safe to repeat the request"
 _CLOSE_UNCONFIRMED_MESSAGE: Final = (
     "no majority has confirmed in time that the branches are closed; it is safe to repeat the request"
 )
@@ -164,7 +164,7 @@ def _propose_damage_command(command: Heuristic | Settle, txid: TxId) -> Query[No
     try:
         yield Propose(command)
     except NotKnown:
-        raise InDoubt(txid, _RECORD_UNCONFIRMED_MESSAGE) from None
+        raise InDoubt(txid, RECORD_UNCONFIRMED_MESSAGE) from None
 
 
 # -- closing ------------------------------------------------------------------------------------------------------

@@ -46,9 +46,14 @@ def _format_record_outcome(request: Any, result: Any, _: Ledger) -> str:
     return f"outcome of {request.txid} recorded: {result.state}" if result.reason == own.decision.reason else ""
 
 
+def _unless_logged(what: str, ledger: Ledger) -> str:
+    """Return ``what``, or "" if the audit log already has an entry with this text."""
+    return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what
+
+
 def _format_finish_branch(request: Any, _: Any, ledger: Ledger) -> str:
     what = f"outcome of branch {request.branch} of {request.txid} chosen: {State(request.verdict)}"
-    return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what
+    return _unless_logged(what, ledger)
 
 
 def _format_replace(request: Any, result: Any, ledger: Ledger) -> str:
@@ -77,13 +82,13 @@ def _format_member_change(request: Any, result: Any, ledger: Ledger) -> str:
     The same change can arrive twice, because clients repeat the request after removing the leader or losing a response.
     """
     what = f"members: {request.step} of node {request.node} (epoch {result['epoch']})"
-    return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what
+    return _unless_logged(what, ledger)
 
 
 def format_invitation_entry(request: operations.RecordInvitationRequest, ledger: Ledger) -> str:
     """Return the text for an invitation's audit entry, or "" if an interrupted command has recorded it already."""
     what = f"members: node {request.node} {request.what}"[: limits.REASON_LENGTH_MAX]
-    return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what
+    return _unless_logged(what, ledger)
 
 
 _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str]]] = {

@@ -36,7 +36,7 @@ class StoreStatePublisher:
         ledger = self._replica.ledger
         known_losses = ledger[Damages].get_losses(self._name)
         commits = ledger[Commits].get_txids(self._name, self._bound_ms)
-        # The whole summary is compared, so that a loss counts that was recorded and acknowledged between two requests.
+        # Compare the whole summary, because a loss may have been recorded and acknowledged between two requests.
         if (known_losses, commits) != self._sent:
             votes = losses.list_open_commits(self._replica, self._name) if self._sent is None else ()
             self._sent = (known_losses, commits)

@@ -299,7 +299,7 @@ class Decisions(Table):
         because ``_open`` is ordered by index.
         """
         found = []
-        for decision in reversed(self._open.values()):
+        for decision in self.iter_newest_open():
             if decision.index <= index:
                 break
             found.append(decision)
