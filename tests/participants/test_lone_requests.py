@@ -107,18 +107,32 @@ def test_txid_that_another_instance_has_pruned_is_refused(url: str, instances: l
     assert count_calls(url) == {("reserve", 1): 1, ("confirm", 1): 1, ("reserve", 2): 1}
 
 
-@pytest.mark.parametrize("options", ["CHARACTER SET utf16", "COLLATE utf8mb4_danish_ci"])
-@pytest.mark.parametrize("kind", ["mariadb", "mysql"])
-def test_txids_are_compared_in_any_character_set(request: pytest.FixtureRequest, kind: str, options: str) -> None:
-    url = request.getfixturevalue(kind).create_database(new_database())
-    rows(url, f"ALTER DATABASE {options}")
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        *((kind, "ALTER DATABASE CHARACTER SET utf16") for kind in ("mariadb", "mysql")),
+        *((kind, "ALTER DATABASE COLLATE utf8mb4_danish_ci") for kind in ("mariadb", "mysql")),
+        ("postgresql", "CREATE COLLATION danish (provider = icu, locale = 'da')"),
+    ],
+)
+def test_txids_are_compared_in_any_character_set(request: pytest.FixtureRequest, kind: str, change: str) -> None:
+    """Danish sorts "aa" after all other letters."""
+    server = request.getfixturevalue(kind)
+    url = server.create_database(new_database())
+    rows(url, change)
     created_ms = wall_ms()
-    pruned, following = (TxId.new(created_ms, bytes(9) + last) for last in (b"\xab", b"\xac"))
+    first, second, following = (TxId.new(created_ms, bytes(9) + last) for last in (b"\xaa", b"\xab", b"\xac"))
+    far_future_ms = 0x0F << 40  # its first digits decide each comparison, whatever the digits of today's time are
     with closing(Journal("journal", url)) as journal:
-        journal.abort(pruned)
-        journal._sessions.retry(lambda session: journal._records.prune_finished(session, wall_ms() + 1_000))
-        txids = TxId.new(created_ms, bytes(9) + b"\xaa"), pruned, following
-        assert [journal.prepare(each, 1).kind for each in txids] == [VoteKind.NO, VoteKind.NO, VoteKind.YES]
+        journal.prepared()
+        if kind == "postgresql":
+            rows(url, "ALTER TABLE raftcoord_participants ALTER forgotten TYPE VARCHAR(32) COLLATE danish")
+        for pruned in (first, second):
+            journal.abort(pruned)
+            journal._sessions.retry(lambda session: journal._records.prune_finished(session, far_future_ms))
+        assert not rows(url, "SELECT 1 FROM raftcoord_branches")
+        votes = [journal.prepare(each, 1).kind for each in (first, second, following)]
+        assert votes == [VoteKind.NO, VoteKind.NO, VoteKind.YES]
 
 
 def test_sqlite_may_return_the_count_of_changes_as_a_row(tmp_path: Path) -> None:
