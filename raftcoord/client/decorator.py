@@ -54,6 +54,7 @@ def transactional(
     timeout: float = TIMEOUT_S,
     wait: str = DECIDED,
     key: Callable[..., str | int | UUID | None] | None = None,
+    operation: str | None = None,
     isolation_level: str | None = None,
 ) -> Transactional: ...
 
@@ -66,6 +67,7 @@ def transactional(
     timeout: float = TIMEOUT_S,
     wait: str = DECIDED,
     key: Callable[..., str | int | UUID | None] | None = None,
+    operation: str | None = None,
     isolation_level: str | None = None,
 ) -> Any:
     """Decorate a function so that it runs in a transaction and is retried after temporary failures.
@@ -77,6 +79,7 @@ def transactional(
     Args:
         key: A function that computes an idempotency key from the remaining arguments, such as ``lambda order:
             order.id``. If a different function has already used the key, the call raises KeyReused.
+        operation: The name of the operation, as for ``Client.run``.
 
     Raises:
         Aborted: Nothing was committed.
@@ -96,6 +99,8 @@ def transactional(
             "key must be a function that takes the decorated function's arguments and returns the request's "
             "idempotency key"
         )
+    if operation is not None and key is None:
+        raise LocalProtocolError("operation requires the key argument")
 
     level = parse_isolation_level(isolation_level)
 
@@ -112,7 +117,7 @@ def transactional(
                 return work(tx, *args, **kwargs)
 
             attempt.__qualname__ = name_of(work)  # for error messages
-            options = make_function_key_options(work, None if key is None else key(*args, **kwargs))
+            options = make_function_key_options(work, None if key is None else key(*args, **kwargs), operation)
             return client.run(
                 attempt, attempts=attempts, timeout=timeout, wait=wait, isolation_level=level, **options._asdict()
             )

@@ -1,4 +1,8 @@
-"""Distinguishes keyed functions that a decorator or factory created from the same ``def``.
+"""Decides whether a function is the operation that has used a key.
+
+An operation is identified by its function's name, unless the caller declares another. Lambdas, and the functions that a
+decorator or factory creates from one ``def``, share a name. Their *variant* then tells them apart where it can. That is
+a guess, so it can only refuse a call.
 
 A function that is defined in each request can capture other values in a retry. So different values do not prove
 that a key belongs to another operation.
@@ -6,37 +10,107 @@ that a key belongs to another operation.
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import sys
 from collections.abc import Callable
 from types import FunctionType
-from typing import Any
+from typing import Any, Final, NamedTuple
 
-from raftcoord.steps.captures import find_wrapped_function_names, hash_used_values
+from raftcoord import limits
+from raftcoord._internal.sanitize import is_printable
+from raftcoord.errors import LocalProtocolError
+from raftcoord.steps import values
+from raftcoord.steps.captures import find_wrapped_function_names, hash_used_values, unwrap_callable
 from raftcoord.values import modules
 
+_VARIANT_SEPARATOR: Final = " with "
 
-def compute_variant(function: Callable[..., Any]) -> str:
-    """Return a string that distinguishes local functions created from the same ``def``.
 
-    It contains a hash of the captured values and the names of any wrapped functions. It is "" for a non-local function.
+class OperationId(NamedTuple):
+    """Identifies the operation that uses a key.
+
+    ``name`` is the dotted name under which other processes can import the function, or the declared name. ``here`` is
+    its name in this process, which differs only for a function in the main script.
     """
-    if "<locals>" not in getattr(function, "__qualname__", ""):
+
+    name: str
+    here: str
+    qualname: str = ""
+    variant: str = ""
+
+    def format(self) -> str:
+        """Return the text for a key's ``operation`` column."""
+        return self.name + (self.variant and _VARIANT_SEPARATOR + self.variant)
+
+    def matches(self, stored: str) -> bool:
+        """Return whether a key's ``operation`` column names this operation."""
+        name, _, variant = stored.partition(_VARIANT_SEPARATOR)
+        if name not in (self.name, self.here) and not self._has_moved_from(name):
+            return False
+        if not variant or not self.variant or variant == self.variant:
+            return True
+        return not _are_different(self.qualname, variant, self.variant)
+
+    def _has_moved_from(self, name: str) -> bool:
+        """Return whether the module of the dotted path ``name`` still exists, but no longer defines the function."""
+        short = self.qualname.rpartition(".")[2]
+        if not short.isidentifier() or not name.endswith(f".{self.qualname}"):
+            return False
+        path = modules.find_module_path(name.removesuffix(f".{self.qualname}"))
+        return path is not None and not modules.may_define(path, short)
+
+
+def identify(function: Callable[..., Any], declared: str | None) -> OperationId:
+    """Return the identity of ``function``, or the one that its caller has ``declared``."""
+    if declared is not None:
+        return OperationId(validate_operation(declared), declared)
+    named = unwrap_callable(function)
+    here = f"{getattr(named, '__module__', '')}.{named.__qualname__}"
+    return OperationId(values.importable_name(named), here, named.__qualname__, _compute_variant(named))
+
+
+def validate_operation(name: object) -> str:
+    """Return the ``operation`` argument. A space could make it equal to a stored variant or HTTP request."""
+    if not (isinstance(name, str) and 0 < len(name) <= limits.REQUEST_KEY_LENGTH_MAX):
+        raise LocalProtocolError(f"operation must be a str of 1 to {limits.REQUEST_KEY_LENGTH_MAX} characters")
+    if " " in name or not is_printable(name):
+        raise LocalProtocolError(f'operation must be a name without spaces, such as "pay-order", got {name!r}')
+    return name
+
+
+def parse_name(stored: str) -> str:
+    """Return the name in a key's ``operation`` column."""
+    return stored.partition(_VARIANT_SEPARATOR)[0]
+
+
+def _compute_variant(function: Any) -> str:
+    """Return a hash of the captured values, and the symbols that distinguish functions with this name.
+
+    The result is "" if the name is enough.
+    """
+    is_lambda = type(function) is FunctionType and function.__name__ == "<lambda>"
+    if not is_lambda and "<locals>" not in function.__qualname__:
         return ""
-    return " ".join([hash_used_values(function), *sorted(find_wrapped_function_names(inspect.unwrap(function)))])
+    symbols = find_wrapped_function_names(inspect.unwrap(function))
+    if is_lambda:
+        code = function.__code__
+        texts = [repr(each) for each in code.co_consts if isinstance(each, str)]
+        used = (*code.co_names, *code.co_freevars, *texts)
+        symbols |= {hashlib.sha256(each.encode()).hexdigest()[:8] for each in used}  # a constant can be a secret
+    return " ".join([hash_used_values(function), *sorted(symbols)])
 
 
-def are_different(qualname: str, one: str, other: str) -> bool:
-    """Return whether two variants of a local function are separate operations.
+def _are_different(qualname: str, one: str, other: str) -> bool:
+    """Return whether two unequal variants of a function are separate operations.
 
-    ``one`` and ``other`` are unequal results of ``compute_variant``. They are separate operations if each wraps a
-    function that the other does not wrap, or if both are assigned to global variables.
+    They are if each has a symbol that the other lacks, or if both functions are assigned to global variables.
     """
     ours, theirs = set(one.split()[1:]), set(other.split()[1:])
     if ours - theirs and theirs - ours:
         return True
     return {one, other} <= {
-        compute_variant(each)
+        _compute_variant(each)
         for module in list(sys.modules.values())
         for each in list(modules.get_namespace(module).values())
         if type(each) is FunctionType and each.__qualname__ == qualname

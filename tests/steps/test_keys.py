@@ -67,10 +67,10 @@ def test_concurrent_duplicates_commit_once(shop: Shop) -> None:
 @EACH
 def test_duplicate_request_that_raises_refusal_returns_original_result(shop: Shop) -> None:
     def duplicate(tx: Attempt) -> str:
-        shop.new_client().run(lambda tx: "the original", key="k")
+        shop.new_client().run(lambda tx: "the original", key="k", operation="buy")
         raise CardDeclined("sold out")
 
-    assert shop.client.run(duplicate, key="k") == "the original"
+    assert shop.client.run(duplicate, key="k", operation="buy") == "the original"
 
 
 @SERVERS
@@ -186,7 +186,7 @@ def test_transactional_computes_the_key_from_the_arguments(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
-def test_key_belongs_to_one_function(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_key_belongs_to_one_function(shop: Shop) -> None:
     def pay(tx: Any, order: int = 0) -> str:
         return "paid"
 
@@ -198,8 +198,7 @@ def test_key_belongs_to_one_function(shop: Shop, caplog: pytest.LogCaptureFixtur
     for order in (7, 8):
         with pytest.raises(raftcoord.KeyReused, match=r"\.pay\)"):
             cancelling(shop.client, order)
-    assert (paying(shop.client, 8), "did not run" in caplog.text) == ("paid", False)
-    assert (shop.client.run(cancel, key="8"), "cancel did not run" in caplog.text) == ("paid", True)
+    assert paying(shop.client, 8) == "paid"
 
 
 @pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)

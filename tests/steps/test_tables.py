@@ -54,14 +54,14 @@ def test_claimed_step_is_not_undone(shop: Shop, provider: Provider, monkeypatch:
 @EACH
 def test_deleting_expired_key_keeps_replacement(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     store = shop.store
-    shop.client.run(lambda tx: "first", key="k")
+    shop.client.run(lambda tx: "first", key="k", operation="buy")
     shop.orders.sql(f"UPDATE {store.prefix}rc_keys SET due_ms = 1")
     expired = store.select_keys(request_key="k")
-    assert shop.client.run(lambda tx: "second", key="k") == "second"
+    assert shop.client.run(lambda tx: "second", key="k", operation="buy") == "second"
     with monkeypatch.context() as patch:  # a duplicate has read the row before that, and continues now
         patch.setattr(store, "select_keys", lambda **_: expired)
         assert store.read_key(RequestId("k", "")) is None
-    assert shop.client.run(lambda tx: "third", key="k") == "second"
+    assert shop.client.run(lambda tx: "third", key="k", operation="buy") == "second"
 
 
 @EACH

@@ -125,7 +125,8 @@ def serve(client: raftcoord.Client, connection: sqlite3.Connection, account: str
         tx.step(charge, [account])
         raise raftcoord.Refused("sold out")
 
-    assert client.run(buy, key=account, fingerprint=VALUES) == VALUES
+    recorded_name = "tests.releases.jobs_of_a_python.serve.<locals>.buy"
+    assert client.run(buy, key=account, fingerprint=VALUES, operation=recorded_name) == VALUES
     if is_down:
         with suppress(raftcoord.Refused):
             client.run(refuse, key=f"refused-{account}")

@@ -1,0 +1,158 @@
+"""A key belongs to one operation: a function's name, or the ``operation`` argument."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+
+from raftcoord import KeyReused, LocalProtocolError, transactional
+from tests.steps.shop import EACH, Shop
+from tests.steps.test_sqlalchemy import async_sessions_of, sessions_of
+
+SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+
+
+def pay(tx: Any, order: int = 1) -> str:
+    return "paid"
+
+
+def cancel(tx: Any, order: int = 1) -> str:
+    return "cancelled"
+
+
+def echo(tx: Any, text: str) -> str:
+    return text
+
+
+def wrap_without_name(function: Callable[[Any], str]) -> Callable[[Any], str]:
+    def wrapper(tx: Any) -> str:
+        return function(tx)
+
+    return wrapper
+
+
+def make_transition(state: str) -> Callable[[Any], str]:
+    def transition(tx: Any) -> str:
+        return state
+
+    return transition
+
+
+mark_paid = make_transition("paid")
+mark_cancelled = make_transition("cancelled")
+
+
+class Orders:
+    def pay(self, tx: Any) -> str:
+        return "paid"
+
+    def cancel(self, tx: Any) -> str:
+        return "cancelled"
+
+
+PAIRS = {
+    "functions": (pay, cancel),
+    "partials": (partial(pay, order=1), partial(cancel, order=1)),
+    "methods": (Orders().pay, Orders().cancel),
+    "lambdas": (lambda tx: pay(tx, 1), lambda tx: cancel(tx, 1)),
+    "lambdas with constants": (lambda tx: echo(tx, "paid"), lambda tx: echo(tx, "cancelled")),
+    "unnamed wrappers": (wrap_without_name(pay), wrap_without_name(cancel)),
+    "factory": (mark_paid, mark_cancelled),
+}
+
+
+@pytest.fixture(params=["client.run", "session.run", "transactional"])
+def run(request: pytest.FixtureRequest, shop: Shop) -> Callable[..., Any]:
+    def run_in_session(work: Any, **options: Any) -> Any:
+        with sessions_of(shop)() as session:
+            return session.run(work, **options)
+
+    def run_decorated(work: Any, key: str, **options: Any) -> Any:
+        return transactional(key=lambda: key, **options)(work)(shop.client)
+
+    spellings = {"client.run": shop.client.run, "session.run": run_in_session, "transactional": run_decorated}
+    return spellings[request.param]
+
+
+@SQLITE
+def test_other_function_is_refused(run: Callable[..., Any]) -> None:
+    for key, (first, second) in PAIRS.items():
+        assert run(first, key=key) == "paid"
+        with pytest.raises(KeyReused, match=r"operation="):
+            run(second, key=key)
+        assert run(first, key=key) == "paid"
+
+
+@EACH
+def test_equal_fingerprint_does_not_excuse_other_function(shop: Shop) -> None:
+    shop.client.run(pay, key="k", fingerprint=1)
+    with pytest.raises(KeyReused):
+        shop.client.run(cancel, key="k", fingerprint=1)
+
+
+@SQLITE
+def test_retry_may_capture_other_values(run: Callable[..., Any]) -> None:
+    def handle(delivery: str) -> tuple[str, str]:
+        def buy(tx: Any) -> str:
+            return delivery
+
+        return run(buy, key="def"), run(lambda tx: echo(tx, delivery), key="lambda")
+
+    assert handle("first") == handle("second") == ("first", "first")
+
+
+@SQLITE
+def test_operation_keeps_the_keys_of_a_renamed_function(run: Callable[..., Any]) -> None:
+    run(pay, key="k")
+    with pytest.raises(KeyReused, match=f'operation="{__name__}.pay"'):
+        run(cancel, key="k")
+    assert run(cancel, key="k", operation=f"{__name__}.pay") == "paid"
+
+
+@SQLITE
+def test_operation_replaces_the_name(run: Callable[..., Any], shop: Shop) -> None:
+    assert run(lambda tx: pay(tx), key="k", operation="pay") == "paid"
+    assert shop.client.run(cancel, key="k", operation="pay") == "paid"
+    with pytest.raises(KeyReused):
+        run(lambda tx: pay(tx), key="k", operation="pay-again")
+
+
+@SQLITE
+def test_operation_leaves_the_fingerprint_in_force(shop: Shop) -> None:
+    shop.client.run(pay, key="k", operation="pay", fingerprint=1)
+    with pytest.raises(KeyReused):
+        shop.client.run(pay, key="k", operation="pay", fingerprint=2)
+
+
+@SQLITE
+@pytest.mark.parametrize("operation", ["", "pay with card", 7, "x" * 256])
+def test_invalid_operation_is_refused(run: Callable[..., Any], operation: Any) -> None:
+    with pytest.raises(LocalProtocolError, match="operation"):
+        run(pay, key="k", operation=operation)
+
+
+@SQLITE
+def test_operation_needs_a_key(shop: Shop) -> None:
+    with pytest.raises(LocalProtocolError, match="key"):
+        shop.client.run(pay, operation="pay")
+    with pytest.raises(LocalProtocolError, match="key"):
+        transactional(operation="pay")
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_asynchronous_spellings_refuse_other_function(shop: Shop) -> None:
+    async def pay(tx: Any) -> str:
+        return "paid"
+
+    async def cancel(tx: Any) -> str:
+        return "cancelled"
+
+    async with shop.async_client() as client, async_sessions_of(shop, client)() as session:
+        for key, run in (("client", client.run), ("session", session.run)):
+            await run(pay, key=key, operation="pay")
+            with pytest.raises(KeyReused):
+                await run(cancel, key=key)
+            assert await run(cancel, key=key, operation="pay") == "paid"
