@@ -40,6 +40,7 @@ from raftcoord._frameworks.common import require_sync_client, roll_back
 from raftcoord._internal.versions import require_names
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.deadlines import VIEW_TIMEOUT_S
 from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.retry import is_retryable
 from raftcoord.client.txn.transaction import Transaction
@@ -56,7 +57,6 @@ _T = TypeVar("_T")
 SORT_KEY: Final = "~~raftcoord"
 """A key that sorts after all other keys, including those that begin with one ~."""
 _ONE_PHASE_SORT_PREFIX: Final = "~"
-_TIMEOUT_S: Final = fields.DefaultTimeout(10.0)
 _INITIAL_SAVEPOINT: Final = "raftcoord_0"
 
 require_names("transaction", transaction.Transaction(), "_resources _voted")
@@ -66,7 +66,7 @@ def join(
     client: Client,
     manager: Any = None,
     *,
-    timeout: float = _TIMEOUT_S,
+    timeout: float = VIEW_TIMEOUT_S,
     wait: str = fields.DECIDED,
     isolation_level: str | None = None,
 ) -> DataManager:

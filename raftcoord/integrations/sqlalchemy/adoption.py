@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine, orm
 from raftcoord.api import fields
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transport.deadlines import TIMEOUT_S
+from raftcoord.client.transport.deadlines import VIEW_TIMEOUT_S
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.atomic import Attached
@@ -43,7 +43,7 @@ def adopt(
     engines: Iterable[sa_asyncio.AsyncEngine] | None = ...,
 ) -> Awaitable[AsyncSession]: ...
 def adopt(
-    session: Any, client: Client | AsyncClient, *, timeout: float = TIMEOUT_S, engines: Iterable[Any] | None = None
+    session: Any, client: Client | AsyncClient, *, timeout: float = VIEW_TIMEOUT_S, engines: Iterable[Any] | None = None
 ) -> Any:
     """Turn one of SQLAlchemy's sessions into raftcoord's Session, and return it. For an AsyncSession, await the result.
 
