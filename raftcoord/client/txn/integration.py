@@ -73,6 +73,12 @@ class Integration(NamedTuple):
         """Whether the transaction has a step, task or message."""
         return self.tx._home is not None and self.tx._home.position > 0
 
+    @property
+    def would_keep_steps(self) -> bool:
+        """Whether a step has returned its result, and no savepoint has rolled it back."""
+        claims = () if self.tx._home is None else self.tx._home.claims.values()
+        return any(each.is_received and not each.is_rolled_back for each in claims)
+
     # -- inside the transaction ---------------------------------------------------------------------------------------
 
     def set_request(self, request: Request) -> None:
