@@ -20,6 +20,7 @@ NOT_SILENT = {
     "RESET ALL",
     "DEALLOCATE ALL",
     "begin() in a decorated view",
+    "A lock of loaded objects",
     "Django: a rollback without an exception",
     "Django: closing the connection",
     "Django: a nested block on another database",

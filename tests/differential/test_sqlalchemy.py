@@ -41,6 +41,7 @@ FAILED_COMMITS = (
     "serialization_failure_in_commit",
     "serialization_failure_before_extra",
 )
+LOCKS_OF_LOADED_OBJECTS = ("lock_after_filtered_load", "lock_without_autoflush", "lock_of_changed_version")
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
@@ -54,6 +55,7 @@ LISTED: dict[str, str] = {
     "listeners_of_pending_object": "A step or a service call flushes the session",
     "driver_cursor": "The last statement",
     **dict.fromkeys((*STREAMS, "stream_open_at_rollback"), "Unfinished result"),
+    **dict.fromkeys(LOCKS_OF_LOADED_OBJECTS, "A lock of loaded objects"),
     **dict.fromkeys(FAILED_COMMITS, "pg8000's class for a failed commit"),
 }
 
@@ -494,8 +496,7 @@ def expect_in_view(name: str, driver: str, extra: str, plain: list[Any]) -> list
     """Return the observations expected in a decorated view, given those in an application without the extension."""
     if name in FAILED_COMMITS:
         at = next(at for at, each in enumerate(plain) if isinstance(each, list) and "DBAPIError" in each)
-        rest = [["transient", "expired"] if each == ["transient"] else each for each in plain[at + 2 :]]
-        return [*plain[:at], 503 if "SerializationFailure" in plain else 409, *rest]
+        return [*plain[:at], 503 if "SerializationFailure" in plain else 409, *plain[at + 2 :]]
     if name == "states_after_commit":
         return [["deleted"] if each == ["detached"] else each for each in plain if each != "deleted_to_detached"]
     return expect(name, driver, "key" if extra == "nothing" else extra, plain)  # a view always has a branch
@@ -519,7 +520,11 @@ def test_undecorated_flask_view_observes_the_same(world: World, driver: str, ext
 @pytest.mark.parametrize(("driver", "extra", "has_nodes"), flask_cases(EXTRAS, "key"))
 def test_decorated_flask_view_observes_the_same(world: World, driver: str, extra: str) -> None:
     """Every second extra, including the key, runs behind a login."""
-    observed = observe_all(world, driver, extra, LoginSide if extra in EXTRAS[1::2] else FlaskSide)
+    has_login = extra in EXTRAS[1::2]
+    observed = observe_all(world, driver, extra, LoginSide if has_login else FlaskSide)
+    for name in observed.keys() & LOCKS_OF_LOADED_OBJECTS if has_login else ():
+        _, ours = observed.pop(name)
+        assert ours[0] == "refused", name
     compare({name: (expect_in_view(name, driver, extra, plain), ours) for name, (plain, ours) in observed.items()})
 
 

@@ -65,7 +65,7 @@ def publish_after_each_lock(session: Any, published: list[int]) -> None:
     session.commit()
     for cents in 1, 2, 3:
         g.user.wallet.pay(cents)
-        session.scalars(sa.select(User).options(orm.lazyload(User.wallet)).with_for_update()).one()
+        session.execute(sa.select(User.id).with_for_update())
         published.extend(g.user.wallet.events)
         g.user.wallet.clear_events()
         session.expire(g.user)

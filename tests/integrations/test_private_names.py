@@ -19,25 +19,20 @@ from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
 from raftcoord import ConfigError
 from raftcoord._internal import versions
 from raftcoord.fastapi import internals as of_fastapi
-from raftcoord.integrations.sqlalchemy import filters, loaded_objects, related_objects, weak_objects
 from raftcoord.integrations.sqlalchemy import internals as of_sqlalchemy
 from tests.differential.sqlalchemy_programs import Author
 from tests.steps.engines import Account, web_client
 
 SQLALCHEMY = {
-    "Session": "_execute_internal _get_impl _autoflush _flushing _trans_context_manager",
+    "Session": "_execute_internal _autoflush _flushing _trans_context_manager",
     "SessionTransaction": "_connections _connection_for_bind _new _dirty _deleted _prepare_impl _state "
     "_transaction_is_active",
     "Connection": "_transaction _handle_dbapi_exception _is_autocommit_isolation",
     "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state _with_options "
-    "_where_criteria _setup_joins _has_row_limiting_clause _distinct _correlate_except",
-    "attribute": "_of_type",
-    "Result": "_yield_per chunks iterator",
-    "options": "_sa_orm_load_options",
+    "_compile_options._only_load_props",
+    "attribute": "_extra_criteria",
+    "options": "_sa_orm_load_options._populate_existing",
     "load": "_extra_criteria",
-    "criteria": "_all_mappers",
-    "state": "_pending_mutations _cleanup",
-    "collection": "_sa_adapter",
     "events": "_event_descriptors after_begin._clslevel",
     "Flask": "_db",
     "asyncpg": "_transaction _started _handle_exception",
@@ -75,12 +70,8 @@ def test_sqlalchemy_has_its_private_names() -> None:
             Connection=session.connection(),
             Select=selects[0].statement,
             attribute=Author.books,
-            Result=session.execute(sqlalchemy.select(Account), execution_options={"prebuffer_rows": True}),
             options=SimpleNamespace(**selects[0].local_execution_options),
             load=orm.Load(Author).lazyload(Author.books).context[0],
-            criteria=orm.LoaderCriteriaOption,
-            state=sqlalchemy.inspect(account),
-            collection=Author().books,
             events=orm.Session.dispatch,
             Flask=SQLAlchemy().session.session_factory(),
             asyncpg=AsyncAdapt_asyncpg_connection,
@@ -88,10 +79,7 @@ def test_sqlalchemy_has_its_private_names() -> None:
     assert of_sqlalchemy.entity_of(sqlalchemy.select(Account)) is Account.__mapper__, "plugin_subject"
 
 
-@pytest.mark.parametrize(
-    "owner",
-    ["Session", "SessionTransaction", "Select", "attribute", "Result", "load", "criteria", "state", "collection"],
-)
+@pytest.mark.parametrize("owner", ["Session", "SessionTransaction", "Select", "attribute"])
 def test_missing_private_name_of_sqlalchemy_is_refused(owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def has_attribute(value: object, name: str) -> bool:
         return name != hidden and hasattr(value, name)
@@ -125,15 +113,12 @@ async def test_fastapi_has_its_private_names() -> None:
     assert of_fastapi.response_class_of(route) is JSONResponse
 
 
-@pytest.mark.parametrize(
-    ("modules", "names"),
-    [([of_sqlalchemy, filters, loaded_objects, related_objects, weak_objects], SQLALCHEMY), ([of_fastapi], FASTAPI)],
-)
-def test_private_names_are_listed_and_used_in_their_files(modules: list[ModuleType], names: dict[str, str]) -> None:
+@pytest.mark.parametrize(("module", "names"), [(of_sqlalchemy, SQLALCHEMY), (of_fastapi, FASTAPI)])
+def test_private_names_are_listed_and_used_in_their_files(module: ModuleType, names: dict[str, str]) -> None:
     def used_in(path: Path) -> set[str]:
         return set(re.findall(r'(?<!self)[."](_(?!internal)[a-z]\w*)', path.read_text()))
 
-    listed, own = set(re.findall(r"\b_\w+", " ".join(names.values()))), {Path(str(each.__file__)) for each in modules}
-    assert {name for path in own for name in used_in(path)} == listed
+    listed, own = set(re.findall(r"\b_\w+", " ".join(names.values()))), Path(str(module.__file__))
+    assert used_in(own) == listed
     files = {path for each in (of_fastapi, of_sqlalchemy) for path in Path(str(each.__file__)).parent.glob("*.py")}
-    assert {path: found for path in files - own if (found := used_in(path) & listed)} == {}
+    assert {path: found for path in files - {own} if (found := used_in(path) & listed)} == {}

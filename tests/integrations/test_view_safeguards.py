@@ -6,14 +6,11 @@ from typing import Any
 
 import pytest
 
-from tests.integrations.view_programs import lock_carts, run_all
+from tests.integrations.view_programs import run_all
 from tests.support.new_process import NewProcess
 
 ONCE = [201, "credit", "report"]
-REFRESHED = {"all/cart": 50951, "cart/cart": 50951, "unfiltered/cart": 50951}
-FILTERED = ["cart/joined", "joined/cart", "criteria/cart"]
 EXPECTED = {
-    **REFRESHED,
     **{f"{name} {story}": ONCE for name in ("django", "flask", "fastapi") for story in ("succeeds", "fails")},
     "django succeeds late": ONCE,
     "flask succeeds late": ONCE,
@@ -22,7 +19,6 @@ EXPECTED = {
     "fastapi fails late": [409],
     **{name: [] for name in ("402 after undo", "task commit", "task rollback", "task autocommit")},
     "login writes": ["WARNING"],
-    **dict.fromkeys(FILTERED, 950),
     "flask fails late": [503],
     "closes connections": False,
     "302 after undo": ["ERROR", "ERROR"],
@@ -42,9 +38,4 @@ def without_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow("it starts three frameworks")
 def test_views_keep_data_correct_and_log_only_losses(in_new_process: NewProcess, postgresql: Any) -> None:
-    assert in_new_process(run_all, postgresql, postgresql, [*REFRESHED, *FILTERED]) == EXPECTED
-
-
-@pytest.mark.nightly
-def test_lock_refreshes_what_the_login_has_read(in_new_process: NewProcess) -> None:
-    assert in_new_process(lock_carts, *REFRESHED) == REFRESHED
+    assert in_new_process(run_all, postgresql, postgresql) == EXPECTED

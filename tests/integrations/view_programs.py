@@ -1,4 +1,4 @@
-"""Views that lock rows behind a login, roll back a step, or leave a task without a commit."""
+"""Views that roll back a step, or leave a task without a commit."""
 
 from __future__ import annotations
 
@@ -11,68 +11,19 @@ from fastapi import Depends, FastAPI, Response
 from sqlalchemy import orm
 
 import raftcoord
-from raftcoord.fastapi import Client, Session, atomic, attach
+from raftcoord.fastapi import Client, Session, atomic
 
 
 class Base(orm.DeclarativeBase):
     pass
 
 
-class Item(Base):
-    __tablename__ = "items"
-    cents = orm.mapped_column(sa.Integer, primary_key=True)
-    cart_id = orm.mapped_column(sa.ForeignKey("carts.id"))
-    cart: orm.Mapped[Cart] = orm.relationship(back_populates="items")
-
-
 class Cart(Base):
     __tablename__ = "carts"
     id = orm.mapped_column(sa.Integer, primary_key=True)
-    credit = orm.mapped_column(sa.Integer, default=0)
-    items: orm.Mapped[list[Item]] = orm.relationship(back_populates="cart")
 
 
 CART = sa.select(Cart).filter_by(id=1)
-LOADS = {
-    "cart": CART,
-    "all": CART.options(orm.selectinload(Cart.items)),
-    "unfiltered": CART.outerjoin(Cart.items).options(orm.contains_eager(Cart.items)),
-    "joined": CART.join(Cart.items).where(Item.cents == 950).options(orm.contains_eager(Cart.items)),
-    "criteria": CART.options(orm.selectinload(Cart.items.and_(Item.cents == 950))),
-}
-
-
-def lock_carts(*stories: str) -> dict[str, Any]:
-    """Each story names what the login and the view load. The rows change before the view locks them."""
-    from fastapi.testclient import TestClient
-
-    app, engine = FastAPI(), attach(sa.create_engine(url := "sqlite:///carts.db"), "carts")
-    Base.metadata.create_all(engine)
-    with orm.Session(engine) as setup, setup.begin():
-        setup.add_all([Cart(id=1, items=[Item(cents=950), Item(cents=50000)]), Cart(id=2)])
-
-    def log_in(login: str) -> Any:
-        with Session(engine, client=client, timeout=60, autoflush=False) as session:
-            session.info["cart"] = session.scalars(LOADS[login]).unique().one()
-            yield session
-
-    of_session = Depends(log_in)
-
-    @app.post("/{login}/{view}", status_code=400)
-    @atomic()
-    def lock(view: str, session: Session = of_session) -> Any:
-        cart, item = session.scalars(LOADS[view]).unique().one(), session.get_one(Item, 950)
-        session.execute(sa.text("UPDATE carts SET credit = 5"))
-        session.add(Item(cents=1, cart_id=item.cart.id))
-        session.scalars(CART.with_for_update()).one()
-        total = sum(each.cents for each in cart.items)
-        session.execute(sa.text("UPDATE items SET cart_id = 2"))
-        session.get(Item, 950, with_for_update=True)
-        assert (cart.credit, item.cart.id) == (5, 2)
-        return total
-
-    with Client.from_env(resources={"carts": url}) as client:
-        return {each: TestClient(app).post(f"/{each}").json() for each in stories}
 
 
 def collect_logs(url: str) -> dict[str, Any]:
@@ -156,7 +107,7 @@ def start_flask() -> dict[str, Any]:
     return {"listens early": bool(orm.Session().dispatch.after_transaction_create)}
 
 
-def run_all(first_url: str, second_url: str, stories: list[str]) -> dict[str, Any]:
+def run_all(first_url: str, second_url: str) -> dict[str, Any]:
     from tests.integrations.click_programs import double_clicks
 
-    return start_flask() | lock_carts(*stories) | collect_logs(first_url) | double_clicks(second_url)
+    return start_flask() | collect_logs(first_url) | double_clicks(second_url)

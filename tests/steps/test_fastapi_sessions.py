@@ -8,7 +8,7 @@ import gc
 import importlib
 import logging
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Annotated, Any
 
 import pytest
@@ -67,8 +67,8 @@ async def test_retried_endpoint_updates_user_once(site: Site, provider: Provider
     errors, seen = [Unavailable("try again")], list[int]()
 
     @site.app.post("/")
-    @atomic(site.sessions, key=KEY, scope=None, attempts=2)
-    def top_up(*, session: Session, tasks: BackgroundTasks, user: Account = site.user) -> None:
+    @atomic(key=KEY, scope=None, attempts=2)
+    def top_up(*, session: Session = site.session, tasks: BackgroundTasks, user: Account = site.user) -> None:
         session.step(charge, "visa", 100)
         user.amount += 100
         session.commit()
@@ -176,19 +176,17 @@ async def test_explicit_session_commit_is_rolled_back_when_endpoint_fails(
 
 
 @on_postgresql
-@pytest.mark.parametrize("lock", ["select", "get", "text"])
-async def test_with_for_update_reloads_row(site: Site, lock: str) -> None:
+@pytest.mark.parametrize("overwrites", [False, True])
+async def test_lock_of_a_dependencys_object_needs_populate_existing(site: Site, overwrites: bool) -> None:
     @site.app.post("/")
-    @atomic(site.sessions if lock == "text" else None)
+    @atomic()
     def top_up(session: Session = site.session, user: Account = site.user) -> None:
         site.shop.orders.sql("UPDATE accounts SET amount = 5")
-        if lock == "text":
-            session.execute(text("LOCK accounts"))
-        elif lock == "select":
-            session.scalars(select(Account).with_for_update()).all()
-        session.get_one(Account, "me", with_for_update=lock == "get" or None).amount += 100
+        session.get_one(Account, "me", with_for_update=True, populate_existing=overwrites).amount += 100
 
-    assert (await site.post(), site.amount()) == (200, 105)
+    with nullcontext() if overwrites else pytest.raises(LocalProtocolError, match="populate_existing=True"):
+        await site.post()
+    assert site.amount() == (105 if overwrites else 5)
 
 
 @on_postgresql
@@ -280,14 +278,9 @@ async def test_second_session_changes_are_discarded_when_attempt_fails(site: Sit
 
 @on_postgresql
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("how", ["get", "select"])
-async def test_endpoint_with_a_factory_reads_current_rows(site: Site, how: str, is_async: bool) -> None:
+async def test_factory_is_refused_if_a_dependency_has_loaded_objects(site: Site, is_async: bool) -> None:
     def top_up(session: Session, user: Account = site.user) -> None:
-        name = user.name
-        site.shop.orders.sql("UPDATE accounts SET amount = 5")
-        session.execute(text("SELECT pg_advisory_xact_lock(1)"))
-        query = select(Account).filter_by(name=name)
-        (session.get_one(Account, name) if how == "get" else session.scalars(query).one()).amount += 100
+        session.get_one(Account, "me").amount += 100
 
     async def get_user() -> AsyncIterator[Any]:
         async with sessions() as session:
@@ -299,15 +292,17 @@ async def test_endpoint_with_a_factory_reads_current_rows(site: Site, how: str, 
     async with site.shop.async_client() as client:
         sessions = async_sessions_of(site.shop, client)
         site.app.post("/")(atomic(sessions)(async_top_up) if is_async else atomic(site.sessions)(top_up))
-        assert (await site.post(), site.amount()) == (200, 105)
+        with pytest.raises(LocalProtocolError, match="Pass no session factory"):
+            await site.post()
+    assert site.amount() == 0
 
 
 @on_postgresql
 async def test_session_factory_sets_engines_and_timeout(site: Site) -> None:
     seen = []
 
-    def look(session: Session = site.session, user: Account = site.user) -> None:
-        seen.append((user in session, session.bind, session._atomic._timeout))
+    def look(session: Session = site.session, of_dependency: Session = site.session) -> None:
+        seen.append((session is of_dependency, session.bind, session._atomic._timeout))
 
     same, other = site.sessions.kw["bind"], engine_of(site.shop.stock, "stock")
     for engine in (same, other):
@@ -322,7 +317,7 @@ async def test_scope_dependency_needs_no_second_database_connection(site: Site) 
     engine = create_engine(site.sessions.kw["bind"].url, pool_size=1, max_overflow=0, pool_timeout=1)
     site.shop.callback(engine.dispose)
     site.sessions.configure(bind=attach(engine, "orders"))
-    site.app.post("/")(atomic(site.sessions, key=KEY, scope=lambda user=site.user: user.name)(lambda session: None))
+    site.app.post("/")(atomic(key=KEY, scope=lambda user=site.user: user.name)(lambda: None))
     assert await site.post() == 200
 
 
