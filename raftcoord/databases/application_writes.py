@@ -1,4 +1,4 @@
-"""Detects the application's writes in a joined branch.
+"""Detects the application's writes in a branch.
 
 ``Dialect.has_no_writes`` cannot do that, because raftcoord has already written the marker and perhaps a key.
 """
@@ -23,13 +23,21 @@ _WRITE_COUNTERS: Final = (
     "'Com_delete', 'Com_delete_multi', 'Com_replace', 'Com_replace_select', 'Com_load', 'Com_call_procedure')"
 )
 """MySQL and MariaDB show an ordinary user only how many statements of each kind the session has run."""
+_CHANGED_ROWS: Final = (
+    "SELECT 'rows', coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint "
+    "FROM pg_catalog.pg_stat_xact_user_tables"
+)
 
 
 def count_writes(dialect: Dialect) -> SqlProgram[int]:
     """Return the value to pass to ``may_have_written`` later. Only MySQL and MariaDB need a statement for it."""
-    if dialect.name in _QUERIES:
-        return 0
-    return sum(int(count) for _, count in (yield Statement(_WRITE_COUNTERS, reads=True)).rows)
+    return 0 if dialect.name in _QUERIES else (yield from read_counter(dialect))
+
+
+def read_counter(dialect: Dialect) -> SqlProgram[int]:
+    """Return a server's count of the session's writes, which is comparable within one transaction."""
+    query = _CHANGED_ROWS if dialect.name == "postgresql" else _WRITE_COUNTERS
+    return sum(int(count) for _, count in (yield Statement(query, reads=True)).rows)
 
 
 def may_have_written(dialect: Dialect, key_table: str, writes_before: int) -> SqlProgram[bool]:

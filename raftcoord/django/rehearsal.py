@@ -24,9 +24,11 @@ from raftcoord.client.txn.operations import ConnectionLock, Operation, Operation
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.stages import Lifecycle
 from raftcoord.client.txn.transaction import Transaction
+from raftcoord.databases import drivers
+from raftcoord.databases.session import NO_BRANCH
 from raftcoord.django import handover, private
 from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE
-from raftcoord.django.transaction import guard_step
+from raftcoord.django.transaction import check_before_step
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
@@ -141,11 +143,22 @@ class _Steps:
 
     def _call(self, call: StepCall, job: Job) -> Any:
         step, known = call.step, self._known[job.id]
-        with self._operations.step_context(step.name):
+        with self._operations.step_context(step.name, ()), contextlib.ExitStack() as stack:
+            for alias in self._aliases:
+                stack.enter_context(connections[alias].execute_wrapper(self._report_statement))
             known.result = user_code.call(step.function, job.id, *call.args, **call.kwargs)
         stored = values.dump(known.result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
         self._open[job.id] = job._replace(result=stored)
         return values.copy_value(known.result, stored)
+
+    def _report_statement(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+        """Show a step's statement to its RunningStep. A test's connections are not branches, which would do that."""
+        if (step := self._operations.running_step) is None:
+            return execute(sql, params, many, context)
+        step.before_statement(drivers.session(context["connection"].connection, NO_BRANCH))
+        result = execute(sql, params, many, context)
+        step.look_for_writes()
+        return result
 
     def list_rolled_back(self) -> list[Job]:
         return [
@@ -254,6 +267,7 @@ class Rehearsal:
         A real participant cannot be used, because a TestCase never commits its transaction.
         """
         no_nodes.require_nodes(self._has_nodes, no_nodes.PARTICIPANT)
+        self.operations.note_work()
         if participant not in STUBS:
             raise LocalProtocolError(
                 f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a "
@@ -267,6 +281,7 @@ class Rehearsal:
 
         The service must be mocked. A real service refuses the ticket, because it is not signed with a node's key.
         """
+        self.operations.note_work()
         sending = OutgoingRequest(send, args, options)
         no_nodes.require_nodes(self._has_nodes, no_nodes.JOINED_CALL)
         call = self._calls.add(service, self._branches.values(), _TICKET_TTL_S, "0" * 16, "")
@@ -284,12 +299,13 @@ class Rehearsal:
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
-        with guard_step(self, self._branches, self._depths):
-            call = StepCall.validate(step, args, kwargs)
-            self.operations.check()
-            if failure := self._rollback_only.failure():
-                raise failure.error
-            return cast("_T", self._steps.run(call))
+        check_before_step(self, self._branches, self._depths)
+        self.operations.note_work()
+        call = StepCall.validate(step, args, kwargs)
+        self.operations.check()
+        if failure := self._rollback_only.failure():
+            raise failure.error
+        return cast("_T", self._steps.run(call))
 
     def aborted(self, reason: str, branch: str | None = None) -> Aborted:
         """See Transaction.aborted."""
@@ -298,6 +314,7 @@ class Rehearsal:
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""
         self.operations.check()
+        self.operations.note_work()
         stored = dump_task_arguments(task, args, kwargs), context.serialize_current()
         key = str(TxId.new())
         self._tasks[_Row(self._branches, self.operations.current())] = lambda: run_task(task, key, *stored)
@@ -307,6 +324,7 @@ class Rehearsal:
 
         The message is not stored, because the TestCase would roll it back anyway.
         """
+        self.operations.note_work()
         PendingMessage(topic, key, message)
 
     def end(self, kind: type[BaseException] | None) -> None:

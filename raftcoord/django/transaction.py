@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -55,7 +55,8 @@ class BlockTransaction(Transaction):
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
         branches = {held.wrapper.alias: held.branch for held in self._held}
-        with guard_step(self, branches, dict.fromkeys(branches, 1)), convert_errors(self._held):
+        check_before_step(self, branches, dict.fromkeys(branches, 1))
+        with convert_errors(self._held):
             return super().step(step, *args, **kwargs)
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
@@ -126,23 +127,9 @@ def _exit_if_open(wrapper: Any, atomic: Any, *error: Any) -> None:
         atomic.__exit__(*error)
 
 
-@contextmanager
-def guard_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths: Mapping[str, int]) -> Iterator[None]:
-    """Return a context manager that surrounds a step call and warns if the step runs queries.
-
-    On entry, it raises Aborted if the outermost block is marked for rollback. ``depths`` holds the nesting depth of the
-    outermost block, keyed by alias.
-    """
-
-    def warn_and_execute(execute: Callable[..., Any], *statement: Any) -> Any:
-        (Integration(tx).operations if isinstance(tx, Transaction) else tx.operations).warn_in_step()
-        return execute(*statement)
-
-    with ExitStack() as stack:
-        for alias, branch in branches.items():
-            wrapper = connections[alias]
-            if wrapper.needs_rollback and len(wrapper.atomic_blocks) == depths[alias]:
-                raise tx.aborted(f"{NEEDS_ROLLBACK_MESSAGE}. The step was not called", branch)
-            wrapper.execute_wrappers.append(warn_and_execute)
-            stack.callback(wrapper.execute_wrappers.remove, warn_and_execute)
-        yield
+def check_before_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths: Mapping[str, int]) -> None:
+    """Raise Aborted if the outermost block is marked for rollback. ``depths`` has its nesting depth, keyed by alias."""
+    for alias, branch in branches.items():
+        wrapper = connections[alias]
+        if wrapper.needs_rollback and len(wrapper.atomic_blocks) == depths[alias]:
+            raise tx.aborted(f"{NEEDS_ROLLBACK_MESSAGE}. The step was not called", branch)

@@ -293,7 +293,7 @@ class StepCalls:
             if hook := failure_points.hook:
                 await hook.on_transaction_point(Point("before", "step", step.name, intent.id), self._coordinator)
             try:
-                with self._operations.step_context(step.name):
+                with self._operations.step_context(step.name, self._coordinator.sessions):
                     result = await run(step.function, intent.id, *call.args, **call.kwargs)
             except step._refusals as refusal:
                 if is_first:  # a refused retry does not prove that the first call failed

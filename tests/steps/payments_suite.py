@@ -16,6 +16,7 @@ from shop.merchants import merchant, use_merchant
 from shop.models import Decline, Merchant, Order
 from shop.payments import CardDeclined, charge
 
+from raftcoord import LocalProtocolError
 from raftcoord.django import atomic, step, tx
 from tests.steps.stripe_accounts import StripeAccounts
 
@@ -67,6 +68,15 @@ def test_query_in_step_warns_and_names_job_context(either: None) -> None:
     query.undo(lambda key, result: None)
     with pytest.warns(RuntimeWarning, match="job_context"), atomic():
         tx.step(query)
+
+
+def test_write_in_step_is_refused(either: None) -> None:
+    undone = []
+    write = step(name="write")(lambda key: Decline.objects.create(merchant_id=1, reason="in the step").reason)
+    write.undo(lambda key, result: undone.append(result))
+    with pytest.raises(LocalProtocolError, match="has written through its own transaction"), atomic():
+        tx.step(write)
+    assert (Decline.objects.count(), undone) == (0, ["in the step"])
 
 
 def test_rebuilt_response_has_nested_objects(either: None, accounts: list[Any]) -> None:

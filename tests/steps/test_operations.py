@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftcoord import KeyReused, LocalProtocolError, transactional
+from tests.steps.engines import async_sessions_of, sessions_of
 from tests.steps.shop import EACH, Shop
-from tests.steps.test_sqlalchemy import async_sessions_of, sessions_of
 
 SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
 

@@ -101,7 +101,7 @@ def test_undo_can_use_the_session_of_the_failed_block(shop: Shop, provider: Prov
 def test_step_that_queries_its_session_gets_a_warning(shop: Shop, provider: Provider) -> None:
     with sessions_of(shop).begin() as session:
         provider.hooks["charge"] = lambda: session.get(Account, "alice")
-        with pytest.warns(RuntimeWarning, match="the step test-charge uses the database connection"):
+        with pytest.warns(RuntimeWarning, match="the step test-charge reads through its own transaction"):
             session.step(charge, "visa", 500)
 
 

@@ -117,7 +117,7 @@ class TransactionBlock:
 
     def _begin_work(self) -> None:
         self._check_open()
-        self._operations.warn_in_step()
+        self._operations.note_work()
         if self.before_work is not None:
             self.before_work()
 

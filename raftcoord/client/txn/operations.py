@@ -16,14 +16,16 @@ import functools
 import inspect
 import threading
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
 from raftcoord._internal.user_code import current_task
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.running_step import RunningStep
+from raftcoord.databases.session import BaseSession, DriverSession
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 
 _T = TypeVar("_T")
@@ -68,8 +70,7 @@ class Scope:
 
 _scopes: Final[ContextVar[tuple[Scope, ...]]] = ContextVar("raftcoord_scopes", default=())
 _operation: Final[ContextVar[Operation | None]] = ContextVar("raftcoord_operation", default=None)
-_step: Final[ContextVar[tuple[object, str] | None]] = ContextVar("raftcoord_step", default=None)
-"""The owner token and name of the step function that is currently running."""
+_step: Final[ContextVar[RunningStep | None]] = ContextVar("raftcoord_step", default=None)
 
 
 class ConnectionLock:
@@ -77,7 +78,7 @@ class ConnectionLock:
 
     def __init__(self, in_loop: bool, wait: Callable[[Coroutine[Any, Any, Any]], Any] | None) -> None:
         self._lock: Any = asyncio.Lock() if in_loop else threading.RLock()
-        self._in_loop = in_loop
+        self.is_in_loop = in_loop
         self._wait = wait
         self._holder: object = None
         self._depth = 0
@@ -94,10 +95,10 @@ class ConnectionLock:
         return bool(self._depth) and self._holder == self._get_caller_id()
 
     def _get_caller_id(self) -> object:
-        return current_task() if self._in_loop else threading.get_ident()
+        return current_task() if self.is_in_loop else threading.get_ident()
 
     async def __aenter__(self) -> None:
-        if not self._in_loop:
+        if not self.is_in_loop:
             self._lock.acquire()
         elif not self.is_own:
             is_free = not self._depth and not self._waiting
@@ -118,7 +119,7 @@ class ConnectionLock:
         self._depth -= 1
         if not self._depth:
             self._holder = None
-        if not self._depth or not self._in_loop:
+        if not self._depth or not self.is_in_loop:
             self._lock.release()
 
 
@@ -144,6 +145,9 @@ class Operations:
 
         Frameworks use it to close that thread's connections.
         """
+        self.has_changed_objects: Callable[[], bool] = lambda: False
+        """Returns whether an ORM has unflushed changes that it did not have before the latest step."""
+        self._watching = threading.Lock()
         self._unfinished: dict[Coroutine[Any, Any, Any], str] = {}
         self.savepoints: list[Scope] = []
         self._usage_error = ""
@@ -255,28 +259,51 @@ class Operations:
         if self._still_running:
             raise aborted(f"{self._still_running} was still running at the end of the block; await it inside the block")
 
-    @contextmanager
-    def step_context(self, name: str) -> Iterator[None]:
-        """Mark the current context as running a step function."""
-        token = _step.set((self.owner, name))
-        try:
-            yield
-        finally:
-            _step.reset(token)
+    @property
+    def running_step(self) -> RunningStep | None:
+        """The step of this transaction whose function the caller runs in."""
+        found = _step.get()
+        return found if found is not None and found.owner is self.owner and not found.is_over else None
 
-    def warn_in_step(self) -> None:
-        """Warn if a step function is using its own transaction."""
-        if (found := _step.get()) is not None and found[0] is self.owner:
-            warnings.warn(
-                f"the step {found[1]} uses the database connection of its own transaction. This is unsafe for two "
-                "reasons. If the provider's response is lost, raftcoord repeats the step after the rollback, when the "
-                "transaction's rows no longer exist; the step then fails and cannot be undone. If a retry reuses the "
-                "step's result, the step's writes are skipped. Pass values to the step instead of ids, and store the "
-                "result after the step returns. Arguments are stored, so load credentials before the step instead, and "
-                "use raftcoord.job_context to load them again for its lookup and undo",
-                RuntimeWarning,
-                stacklevel=1,  # one place, so that Python shows it once for each step
-            )
+    @contextmanager
+    def step_context(self, name: str, sessions: Iterable[BaseSession]) -> Iterator[None]:
+        """Run a step function in the block, and prevent the commit if it writes through ``sessions``."""
+        step = RunningStep(self.owner, name)
+        token = _step.set(step)
+        try:
+            with self._watch(step, sessions):
+                yield
+        finally:
+            step.is_over = True
+            _step.reset(token)
+            step.look_for_writes()
+            # In an event loop, other tasks may have changed the objects.
+            is_alone = not self.turn.is_in_loop
+            if step.has_written or ((is_alone or step.has_used_transaction) and self.has_changed_objects()):
+                self._usage_error = step.describe_write()
+        if step.has_used_transaction and not self._usage_error:
+            warnings.warn(step.describe_read(), RuntimeWarning, stacklevel=1)  # one place, so that it is shown once
+
+    @contextmanager
+    def _watch(self, step: RunningStep, sessions: Iterable[BaseSession]) -> Iterator[None]:
+        """Report the step's statements on blocking connections. Of parallel steps, only the first is watched."""
+
+        def report(session: DriverSession) -> None:
+            if _step.get() is step:
+                step.before_statement(session)
+
+        with ExitStack() as stack:
+            if not self.turn.is_in_loop and self._watching.acquire(blocking=False):
+                stack.callback(self._watching.release)
+                for session in sessions:
+                    if isinstance(session, DriverSession):
+                        stack.enter_context(session.watch_use(functools.partial(report, session)))
+            yield
+
+    def note_work(self) -> None:
+        """Record that the caller adds a task, message, step or call, which a step function must not do."""
+        if (step := self.running_step) is not None:
+            step.has_written = True
 
 
 def track_operation(subject: str) -> Callable[[_Method], _Method]:

@@ -58,6 +58,25 @@ def psycopg2_connection_class() -> Any:
     return type("connection", (connection,), {"__module__": connection.__module__})
 
 
+@contextmanager
+def watch_cursor_factory(connection: Any, on_open: OnStart) -> Iterator[None]:
+    """Call ``on_open`` before psycopg2 opens a cursor of the default class. Its methods cannot be replaced."""
+    from psycopg2.extensions import cursor
+
+    usual = connection.cursor_factory
+
+    def open_cursor(*arguments: Any) -> Any:
+        on_open()
+        return (usual or cursor)(*arguments)
+
+    connection.cursor_factory = open_cursor
+    try:
+        yield
+    finally:
+        if connection.cursor_factory is open_cursor:
+            connection.cursor_factory = usual
+
+
 class Psycopg2Cursors:
     """Watches the cursors of a psycopg2 connection, which read their responses in C."""
 

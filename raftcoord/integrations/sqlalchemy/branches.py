@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import abc
 import weakref
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, Final, TypeVar
 
 from sqlalchemy.engine import Connection
@@ -109,6 +111,9 @@ class _PooledSessionBase(DriverSession):
     def has_unfinished_result(self) -> bool:
         return self._inner.has_unfinished_result()
 
+    def count_writes(self) -> int:
+        return int(self._inner.given.total_changes) if self.freezes else super().count_writes()
+
     def check_fit(self) -> None:
         """Check that a branch can begin on the connection.
 
@@ -155,6 +160,9 @@ class _PooledSyncSession(_PooledSessionBase):
 
     def execute(self, statement: Statement) -> Result:
         return self._inner.execute(statement)
+
+    def watch_use(self, on_use: Callable[[], None]) -> AbstractContextManager[None]:
+        return self._inner.watch_use(on_use)
 
     def _clean(self) -> None:
         self._set_dbapi_connection(self.connection)
