@@ -21,6 +21,7 @@ from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.deploy.files import documented_commands
 from tests.deploy.sandbox import Mount, Sandbox, Site, output_of
+from tests.support.keys import uuid_for
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -81,7 +82,7 @@ class Application:
         def actions() -> list[str]:
             return sorted(json.loads(line)["action"] for line in self._log.read_text().splitlines())
 
-        until(lambda: place_order(web.address, "first") == 201, "the shop takes an order")
+        until(lambda: place_order(web.address, uuid_for("first")) == 201, "the shop takes an order")
         assert web.exit_code_of(*_SHELL, _ORDER_AND_CRASH) == _CRASHED
         until(lambda: actions().count("mail") == 2, "both orders are confirmed", 90)
         assert (status := place_order(web.address, _KEY)) == 201, status

@@ -153,7 +153,7 @@ class Installation:
                 status = 0
                 with suppress(OSError, StopIteration):
                     pod = next(name for name in self.cluster.ready if name.startswith("shop-"))
-                    status = place_order(self.site.address(pod), secrets.token_hex())
+                    status = place_order(self.site.address(pod), secrets.token_hex(16))
                 statuses.append(status)
 
         print(f"\n== {title}")

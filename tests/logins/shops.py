@@ -89,7 +89,7 @@ def open_django(account: Account, stack: ExitStack) -> Post:
 
     from raftcoord.django import atomic, tx
 
-    @atomic(key="Idempotency-Key", timeout=30)
+    @atomic(key="Idempotency-Key", scope=lambda *_, **__: "user", timeout=30)
     def buy(request: Any, order: int) -> Any:
         return JsonResponse(sell(tx, connection.cursor().execute, order))
 

@@ -31,7 +31,7 @@ from django.urls import path
 from raftcoord.django import Refused, atomic, client, tx
 from tests.no_nodes.shop import charge, confirm, provider
 
-@atomic(key="Idempotency-Key", scope=None)
+@atomic(key="Idempotency-Key", scope=lambda request, how: "ann")
 def buy(request, how):
     connection.cursor().execute("INSERT INTO orders VALUES ('tea')")
     tx.after_commit(confirm, "tea")

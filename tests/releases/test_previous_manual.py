@@ -26,7 +26,12 @@ from tests.releases.manual import databases, django_sites, participants, steps, 
 from tests.releases.manual.project import Manual, Project, UpgradeStep
 from tests.releases.sources import ROOT, unpack
 
-UPGRADE_STEPS: tuple[UpgradeStep, ...] = ()
+_SEND_UUID = "Send a random UUID as the key"
+UPGRADE_STEPS: tuple[UpgradeStep, ...] = (
+    UpgradeStep(_SEND_UUID, "tutorial", "order-4711", django_sites.RANDOM_KEY),
+    UpgradeStep(_SEND_UUID, "tutorial", 'key="k"', f'key="{django_sites.RANDOM_KEY}"'),
+    UpgradeStep(_SEND_UUID, "services", '"Idempotency-Key": "1"', f'"Idempotency-Key": "{django_sites.RANDOM_KEY}"'),
+)
 """The exceptions. Each quotes a step from the changelog's first section, and applies it to a page's programs.
 
 For example: ``UpgradeStep("Call it on `client.admin`", "locks", "client.held_locks(", "client.admin.held_locks(")``.

@@ -21,6 +21,7 @@ from typing import Any
 
 import raftcoord
 from raftcoord.steps.worker import StepWorker
+from tests.support.keys import uuid_for
 from tests.support.until import until
 
 POPULAR, OTHER, EMPTY = 101, 102, 103
@@ -104,7 +105,7 @@ class DjangoShop:
         return list(model.objects.all())
 
     def buy(self, item: int, key: str, card: str) -> bool:
-        response = self._browser().post(f"/{item}", {"card": card}, headers={"Idempotency-Key": key})
+        response = self._browser().post(f"/{item}", {"card": card}, headers={"Idempotency-Key": uuid_for(key)})
         assert response.status_code in (201, 409), response.content
         return bool(response.status_code == 201)
 

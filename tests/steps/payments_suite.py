@@ -19,6 +19,7 @@ from shop.payments import CardDeclined, charge
 from raftcoord import LocalProtocolError
 from raftcoord.django import atomic, step, tx
 from tests.steps.stripe_accounts import StripeAccounts
+from tests.support.keys import uuid_for
 
 COMMITS = pytest.mark.django_db(transaction=True)
 VISA, DECLINED = "pm_card_visa", "pm_card_visa_chargeDeclined"
@@ -41,7 +42,7 @@ def accounts(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
 
 
 def buy(key: str, card: str = VISA, merchant_id: int = 1) -> Any:
-    return Client().post(f"/{merchant_id}", {"payment_method": card}, headers={"Idempotency-Key": key})
+    return Client().post(f"/{merchant_id}", {"payment_method": card}, headers={"Idempotency-Key": uuid_for(key)})
 
 
 def test_each_merchant_is_paid_into_its_account(either: None, accounts: list[Any]) -> None:
@@ -146,7 +147,7 @@ def test_transactional_db_gets_a_cluster(transactional_db: None, accounts: list[
 
 
 def test_live_server_gets_a_cluster(live_server: Any, accounts: list[Any]) -> None:
-    form, headers = {"payment_method": VISA}, {"Idempotency-Key": "k"}
+    form, headers = {"payment_method": VISA}, {"Idempotency-Key": uuid_for("k")}
     assert httpx.post(f"{live_server.url}/1", data=form, headers=headers, timeout=60).status_code == 201
 
 

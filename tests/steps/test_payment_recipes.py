@@ -62,7 +62,8 @@ stripe.PaymentIntent.create = lambda **form: (create(**form), stop_if(form["api_
 Order.save = lambda order, **options: stop_if(order.payment) or save(order, **options)
 for number in (1, 2):
     Merchant.objects.create(pk=number, stripe_key=f"sk_test_{number}")
-    request = RequestFactory().post("/", {"payment_method": "pm_card_visa"}, headers={"Idempotency-Key": str(number)})
+    headers = {"Idempotency-Key": str(number) * 32}
+    request = RequestFactory().post("/", {"payment_method": "pm_card_visa"}, headers=headers)
     threading.Thread(target=buy, args=[request, number], daemon=True).start()
     assert stopped.acquire(timeout=60)
 os._exit(0)

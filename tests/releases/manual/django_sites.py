@@ -14,6 +14,8 @@ from tests.releases.manual.steps import count_stripe_refunds, save_payments, sta
 from tests.releases.manual.web import save_flask_app
 from tests.support.until import until
 
+RANDOM_KEY = "5b0e7c1a-9d34-4f6b-8a21-c7e5d90f3b48"
+
 _SETTINGS = """
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["*"], "urls"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
@@ -48,7 +50,7 @@ def _route(**views: str) -> str:
 def follow_tutorial(project: Project) -> None:
     def buy() -> object:
         form = {"item": "tea", "card": "visa"}
-        return web.post("/orders", data=form, headers={"Idempotency-Key": "order-4711"}).json()
+        return web.post("/orders", data=form, headers={"Idempotency-Key": RANDOM_KEY}).json()
 
     shutil.copytree(project.manual.examples / "django_shop", project.path, dirs_exist_ok=True)
     settings = replaced((project.path / "shop/settings.py").read_text(), {'"raftcoord.django", ': ""})
@@ -158,7 +160,7 @@ BLOCK
 """
 _PLACE_ORDERS = """
 for key in "112":
-    response = Client().post("/checkout", {"item": "tea"}, headers={"Idempotency-Key": key})
+    response = Client().post("/checkout", {"item": "tea"}, headers={"Idempotency-Key": key * 32})
     print(response.status_code, response.json().get("left"))
 print(Client().post("/backorder").status_code)
 """
@@ -241,7 +243,7 @@ else:
     models.Stock.objects.create(item=1, amount=1)
 
 def buy(key, card):
-    return Client().post("/1", {"card": card}, headers={"Idempotency-Key": key}).status_code
+    return Client().post("/1", {"card": card}, headers={"Idempotency-Key": key * 32}).status_code
 """
 _SQLALCHEMY_SALE = """
 import raftcoord, sqlalchemy.orm
@@ -309,7 +311,7 @@ from shop.models import Merchant, Order
 
 def buy(key, method):
     web = Client(raise_request_exception=False)
-    return web.post("/1", {"payment_method": method}, headers={"Idempotency-Key": key}).status_code
+    return web.post("/1", {"payment_method": method}, headers={"Idempotency-Key": key * 32}).status_code
 
 def fail_after_payment(instance, **_):
     assert not instance.payment

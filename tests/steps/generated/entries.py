@@ -227,7 +227,8 @@ class Entries(ExitStack):
         if style == "decorator":
             decorator = atomic(key=lambda _: request.key, attempts=request.attempts)
             return await maybe_await(decorator(_function(run, operations, is_async))(None))
-        decorator = atomic(key=request.key and _HEADER, attempts=request.attempts)
+        keyed: Any = {"key": _HEADER, "scope": lambda _: None} if request.key else {}
+        decorator = atomic(**keyed, attempts=request.attempts)
         view = decorator(_function(run, operations, is_async, HttpResponse))
         posted = RequestFactory().post(f"/{request.function}", headers={_HEADER: request.key or ""})
         return _result(await maybe_await(view(posted)))

@@ -14,6 +14,7 @@ import shutil
 import signal
 from collections.abc import AsyncIterator
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from raftcoord._internal.loops import wait_until
 from raftcoord.errors import RaftcoordError
@@ -88,7 +89,7 @@ async def post(port: int, path: str, key: int = 0) -> tuple[int, str]:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             with contextlib.closing(writer):
-                headers = f"Host: 127.0.0.1\r\nContent-Length: 0\r\nIdempotency-Key: order-{key}\r\n"
+                headers = f"Host: 127.0.0.1\r\nContent-Length: 0\r\nIdempotency-Key: {UUID(int=key, version=4)}\r\n"
                 writer.write(f"POST {path} HTTP/1.0\r\n{headers}\r\n".encode())
                 head, _, body = (await reader.read()).decode(errors="replace").partition("\r\n\r\n")
     except OSError as error:
