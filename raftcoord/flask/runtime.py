@@ -13,7 +13,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -37,6 +37,7 @@ from raftcoord.client.txn.integration import services_of
 from raftcoord.config import parse_url
 from raftcoord.databases.resource_config import ResourceConfig, format_sqlalchemy_url
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable, did_you_mean
+from raftcoord.flask import view_sessions
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.steps import context, orm_sessions, sentry_scopes
 from raftcoord.steps.worker import StepWorker
@@ -44,13 +45,7 @@ from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
 
 _log: Final = logging.getLogger("raftcoord.flask")
 
-_SETTINGS: Final = (
-    "RAFTCOORD_URL",
-    "RAFTCOORD_BINDS",
-    "RAFTCOORD_WORKER",
-    "RAFTCOORD_OPTIONS",
-    "RAFTCOORD_COMMIT_AFTER_UNDO",
-)
+_SETTINGS: Final = ("RAFTCOORD_URL", "RAFTCOORD_BINDS", "RAFTCOORD_WORKER", "RAFTCOORD_OPTIONS")
 _OPTIONS: Final = (
     "name",
     "grace",
@@ -189,7 +184,7 @@ def _check_settings(config: Mapping[str, Any]) -> None:
         # Some applications copy the environment into their settings.
         if str(name).startswith("RAFTCOORD_") and name not in _SETTINGS and value != os.environ.get(name):
             raise ConfigError(f"app.config has the unknown setting {name}; the settings are {', '.join(_SETTINGS)}")
-    for name, kind in zip(_SETTINGS, (str, Mapping, bool, Mapping, bool), strict=True):
+    for name, kind in zip(_SETTINGS, (str, Mapping, bool, Mapping), strict=True):
         if name in config and not isinstance(config[name], kind) and (kind is bool or config[name] is not None):
             raise ConfigError(f"{name} must be a {kind.__name__}, got {type(config[name]).__name__}")
     for name in config.get("RAFTCOORD_OPTIONS") or ():
@@ -245,8 +240,9 @@ def own_other_jobs(app: Flask) -> Iterator[None]:
         _default_owners.remove(app)
 
 
-def _open_job_context(name: str) -> AbstractContextManager[Any]:
-    """Return a context of the application in whose database the job is stored.
+@contextmanager
+def _open_job_context(name: str) -> Iterator[None]:
+    """Open a context of the application in whose database the job is stored.
 
     The stored name only chooses among applications that share the database. A factory gives all of its applications
     the same name, and a deploy can change it.
@@ -260,7 +256,8 @@ def _open_job_context(name: str) -> AbstractContextManager[Any]:
             f"the job belongs to the Flask application {name!r}, which this worker cannot identify; run "
             "`flask raftcoord worker` for each application, or use one test cluster at a time"
         )
-    return apps[-1].app_context()
+    with view_sessions.leave_view(), apps[-1].app_context():  # an undo can run inside a view
+        yield
 
 
 @click.command(

@@ -45,8 +45,7 @@ LOCKS_OF_LOADED_OBJECTS = ("lock_after_filtered_load", "lock_without_autoflush",
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
-    "redirect": "A redirect commits",  # tests/flask/test_views.py, as are the next two
-    "nested_context": "Flask: a nested application context",
+    "redirect": "A redirect commits",  # tests/flask/test_views.py, as is the next one
     "begin_in_view": "begin() in a decorated view",
     "states_after_commit": "Flask: commit() in a decorated view",
     "failed_commit_in_view": "Flask: a failed commit",

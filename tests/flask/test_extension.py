@@ -187,6 +187,7 @@ def test_preloading_master_runs_no_jobs(shop: Shop, tmp_path: Path) -> None:
     ("config", "message"),
     [
         ({"RAFTCOORD_WORKERS": False}, "unknown setting"),
+        ({"RAFTCOORD_COMMIT_AFTER_UNDO": False}, "unknown setting"),
         ({"RAFTCOORD_WORKER": "false"}, "must be a bool"),
         ({"RAFTCOORD_URL": "nome"}, "raftcoord://"),
         ({"RAFTCOORD_OPTIONS": {"key_tl": 1}}, "key_ttl"),

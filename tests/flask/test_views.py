@@ -54,13 +54,13 @@ def test_failed_view_is_refunded_and_stores_no_key(app: Flask, shop: Shop) -> No
         buy()
         if how == "form":
             db.session.rollback()
-            return f"spent {g.user.spent}"
+            return f"spent {g.user.spent}", 402
         db.session.commit()
         if how == "refuse":
             raise Refused("no")
         return abort(404) if how == "abort" else ("gone", 410)
 
-    for how, status, body in ("form", 200, "spent 0"), ("refuse", 409, "sold"), ("abort", 404, ""), ("other", 410, ""):
+    for how, status, body in ("form", 402, "spent 0"), ("refuse", 409, "sold"), ("abort", 404, ""), ("other", 410, ""):
         response = post(app, f"/{how}?early")
         assert (response.status_code, body in response.text, paid(), shop.orders) == (status, True, [], [])
     assert (post(app, "/buy").json, len(provider.charges)) == ({"spent": 1}, 5)
@@ -238,13 +238,13 @@ def test_loaded_objects_can_be_read_after_the_request(app: Flask) -> None:
 
 def test_caught_failure_of_commit_counts_as_rollback(app: Flask, shop: Shop) -> None:
     @app.post("/taken")
-    @raft.atomic(**KEYED)
-    def taken() -> str:
+    @raft.atomic(**KEYED, rollback_statuses=())
+    def taken() -> Any:
         buy()
         db.session.add_all([Buyer(id=2), Buyer(id=2)])
         with pytest.raises(IntegrityError):
             db.session.commit()
-        return "the name is taken"
+        return "the name is taken", 409
 
     assert (post(app, "/taken").text, paid(), shop.orders) == ("the name is taken", [], [])
     assert post(app, "/buy").status_code == 201
@@ -260,7 +260,7 @@ def test_step_is_refused_after_the_keyed_session_is_removed(app: Flask) -> None:
         db.session.commit()
         return ""
 
-    with pytest.raises(LocalProtocolError, match="no key is stored"):
+    with pytest.raises(LocalProtocolError, match="cannot follow rollback"):
         post(app, "/remove")
     assert not provider.charges
 
@@ -281,17 +281,10 @@ def test_listener_before_commit_finds_the_pending_objects(app: Flask, shop: Shop
     assert seen == [[name] for name in shop.orders] == [[each] for each in actions.split() if each in orders]
 
 
-@on_postgresql
-def test_redirect_commits_without_the_step_of_a_nested_context(app: Flask, shop: Shop) -> None:
-    @app.post("/nested")
-    @raft.atomic
-    def nested() -> Any:
-        with app.app_context():
-            charge_id = raft.session.step(charge, 950)
-        db.session.add(Order(name=charge_id))
-        return "", 302
-
-    assert (post(app, "/nested").status_code, shop.orders, paid()) == (302, ["charge-1"], [])
+@on_sqlite
+def test_redirect_commits(app: Flask, shop: Shop) -> None:
+    app.post("/redirect")(raft.atomic(lambda: (str(buy()), 302)))
+    assert (post(app, "/redirect").status_code, shop.orders, paid()) == (302, ["charge-1"], ["charge-1"])
 
 
 @on_sqlite
@@ -299,24 +292,3 @@ def test_error_of_begin_names_begin_nested(app: Flask) -> None:
     app.post("/begin")(raft.atomic(lambda: db.session.begin()))
     with pytest.raises(InvalidRequestError, match="begin_nested"):
         post(app, "/begin")
-
-
-@on_sqlite
-def test_setting_refuses_commit_only_after_an_undone_step(shop: Shop, make_app: Any) -> None:
-    app = make_app(shop.engine_url, RAFTCOORD_COMMIT_AFTER_UNDO=False)
-
-    @app.post("/<how>")
-    @raft.atomic(**KEYED)
-    def save(how: str) -> str:
-        if how != "declined":
-            buy()
-        db.session.rollback()
-        db.session.add(Order(name=how))
-        if how == "commit":
-            db.session.commit()
-        return ""
-
-    for path in "/commit", "/return":
-        with pytest.raises(LocalProtocolError, match="RAFTCOORD_COMMIT_AFTER_UNDO"):
-            post(app, path)
-    assert (post(app, "/declined").status_code, shop.orders, paid()) == (200, ["declined"], [])

@@ -1,4 +1,4 @@
-"""Views that roll back a step, or leave a task without a commit."""
+"""Views that leave a task without a commit, or fail behind a login."""
 
 from __future__ import annotations
 
@@ -41,23 +41,11 @@ def collect_logs(url: str) -> dict[str, Any]:
     raft = Raftcoord(db := SQLAlchemy(app), app)
     for name in "http", "values":
         logging.getLogger(f"raftcoord.{name}").addHandler(log)
-    charge = raftcoord.step(name="charge")(lambda key: 1)
-    charge.undo(lambda key, result: None)
 
     def record(name: str) -> None:
         seen[name] = [each.levelname for each in log.buffer]
         log.flush()
 
-    @app.post("/<int:status>")
-    @raft.atomic(rollback_statuses=[500])
-    def pay(status: int) -> Any:
-        raft.session.step(charge)
-        db.session.rollback()
-        return "", status
-
-    for status in 302, 402:
-        assert [app.test_client().post(f"/{status}").status_code for _ in range(2)] == [status] * 2
-        record(f"{status} after undo")
     for how in "dropped", "dropped when adopted", "commit", "rollback", "autocommit", "with UUID":
         task = raftcoord.task(name=how.replace(" ", "-"))(lambda key, order: None)
         with app.app_context():

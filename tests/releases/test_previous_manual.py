@@ -31,6 +31,9 @@ UPGRADE_STEPS: tuple[UpgradeStep, ...] = (
     UpgradeStep(_SEND_UUID, "tutorial", "order-4711", django_sites.RANDOM_KEY),
     UpgradeStep(_SEND_UUID, "tutorial", 'key="k"', f'key="{django_sites.RANDOM_KEY}"'),
     UpgradeStep(_SEND_UUID, "services", '"Idempotency-Key": "1"', f'"Idempotency-Key": "{django_sites.RANDOM_KEY}"'),
+    UpgradeStep(
+        "`RAFTCOORD_COMMIT_AFTER_UNDO` in Flask", "flask", 'app.config["RAFTCOORD_COMMIT_AFTER_UNDO"] = False\n', ""
+    ),
 )
 """The exceptions. Each quotes a step from the changelog's first section, and applies it to a page's programs.
 

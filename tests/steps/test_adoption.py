@@ -37,12 +37,12 @@ def session(shop: Shop) -> Any:
     return shop.enter_context(orm.sessionmaker(engine)())
 
 
-def post(shop: Shop, session: Any, view: Callable[[], int]) -> Any:
-    """Run a view that returns a status, with a key and two attempts."""
+def post(shop: Shop, session: Any, view: Callable[[], int], key: str | None = "k") -> Any:
+    """Run a view that returns a status, with two attempts."""
     try:
         with SharedSession(adopt(session, shop.client), "view") as shared:
             work = partial(shared.call_view, view, lambda status: status >= 400)
-            return shared.run(session._new_request(KeyOptions("k"), None), work, 2)
+            return shared.run(session._new_request(KeyOptions(key), None), work, 2)
     except ErrorResponse as error:
         return error.response
     finally:
@@ -194,10 +194,11 @@ def test_view_continues_after_rollback(shop: Shop, session: Any, provider: Provi
         end()
         return status
 
-    cases = [(200, session.rollback, 0), (409, session.flush, 0), (402, session.commit, 1), (201, session.flush, 2)]
-    for status, end, spent in cases:
-        assert (post(shop, session, partial(view, status, end)), shop.spent[0], provider.paid) == (status, spent, [])
-    assert (shop.run_worker(), sorted(provider.mails.values())) == ([], [201, 402])
+    assert post(shop, session, partial(view, 409, session.flush)) == 409
+    for status, end in (200, session.rollback), (402, session.commit), (201, session.flush):
+        with pytest.raises(LocalProtocolError, match="the step"):
+            post(shop, session, partial(view, status, end))
+    assert (shop.spent, provider.paid, shop.run_worker(), provider.mails) == ((0, 0), [], [], {})
 
 
 @SQLITE
@@ -238,7 +239,7 @@ def test_view_is_retried_unless_it_has_committed(shop: Shop, session: Any, end: 
         raise Unavailable("try again")
 
     with pytest.raises(Unavailable):
-        post(shop, session, view)
+        post(shop, session, view, key=None)
     assert (len(seen), shop.spent[0]) == (calls, spent)
 
 

@@ -10,8 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import copy
-import logging
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,32 +18,10 @@ from typing import Any, Final
 from sqlalchemy import Connection, orm
 
 from raftcoord._internal import user_code
-from raftcoord._internal.log_once import warn_once
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.integrations.sqlalchemy import internals
 
-_log: Final = logging.getLogger("raftcoord.http")
-
 _DELAYED_EVENTS: Final = ("after_commit", "after_rollback", "after_transaction_end", "after_soft_rollback")
-
-
-def warn_if_task_is_dropped(session: orm.Session, name: str) -> None:
-    """Log a warning if the session's transaction is closed without a commit, a rollback or an exception."""
-    transaction: Any = session.get_transaction()
-    if hasattr(transaction, "_raftcoord_has_task"):
-        return
-
-    def close(*args: Any, **options: Any) -> None:
-        if transaction.is_active and sys.exception() is None:
-            warn_once(
-                _log,
-                f"the task {name} will not run, because no commit followed it. Schedule it before commit(), or call "
-                "rollback() if the request has failed",
-            )
-        original(*args, **options)
-        vars(transaction).pop("close", None)  # the cycle would keep the session in memory
-
-    original, transaction.close, transaction._raftcoord_has_task = transaction.close, close, True
 
 
 class TwoPhaseEvents:

@@ -21,8 +21,7 @@ from raftcoord.databases.database import read_database_identity
 from raftcoord.databases.programs import Result, Statement
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.integrations.sqlalchemy import internals
-from raftcoord.integrations.sqlalchemy.events import warn_if_task_is_dropped
+from raftcoord.integrations.sqlalchemy import internals, uncommitted
 from raftcoord.integrations.sqlalchemy.session import Session
 from raftcoord.steps import context, tables
 from raftcoord.steps.functions import Task, dump_task_arguments
@@ -135,7 +134,7 @@ def schedule(
         _Listeners.of(session).clients.add(client)
         _, _, is_own, _ = internals.connections_of(session.get_transaction() or session.begin())[connection]
         if is_own and not internals.is_autocommit(connection):
-            warn_if_task_is_dropped(session, task.name)
+            uncommitted.record(session, f"the task {task.name}")
         return
     raise ConfigError(
         f"the task was not stored, because the session does not write to the home database {str(home.name)!r} "
