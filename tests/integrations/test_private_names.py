@@ -33,6 +33,7 @@ SQLALCHEMY = {
     "attribute": "_extra_criteria",
     "options": "_sa_orm_load_options._populate_existing",
     "load": "_extra_criteria",
+    "state": "_strong_obj",
     "events": "_event_descriptors after_begin._clslevel",
     "Flask": "_db",
     "asyncpg": "_transaction _started _handle_exception",
@@ -72,6 +73,7 @@ def test_sqlalchemy_has_its_private_names() -> None:
             attribute=Author.books,
             options=SimpleNamespace(**selects[0].local_execution_options),
             load=orm.Load(Author).lazyload(Author.books).context[0],
+            state=sqlalchemy.inspect(account),
             events=orm.Session.dispatch,
             Flask=SQLAlchemy().session.session_factory(),
             asyncpg=AsyncAdapt_asyncpg_connection,
@@ -79,7 +81,7 @@ def test_sqlalchemy_has_its_private_names() -> None:
     assert of_sqlalchemy.entity_of(sqlalchemy.select(Account)) is Account.__mapper__, "plugin_subject"
 
 
-@pytest.mark.parametrize("owner", ["Session", "SessionTransaction", "Select", "attribute"])
+@pytest.mark.parametrize("owner", ["Session", "SessionTransaction", "Select", "attribute", "state"])
 def test_missing_private_name_of_sqlalchemy_is_refused(owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def has_attribute(value: object, name: str) -> bool:
         return name != hidden and hasattr(value, name)

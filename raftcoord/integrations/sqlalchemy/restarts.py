@@ -13,34 +13,23 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from raftcoord.errors import LocalProtocolError, Unavailable
-from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.loaded_objects import Change
 
-_REPEATS_MAX: Final = 3
-"""After this many consecutive requests with the same difference, other requests are no longer the likely cause."""
+_STREAK_MAX: Final = 10
+"""After this many consecutive requests in which one attribute differs, a further request is unlikely to succeed."""
 _REMEMBERED_MAX: Final = 1024
 
 
-class HookQueries:
-    """The filters of a session's read-only queries, and the time of the latest query."""
-
-    def __init__(self) -> None:
-        self.filtered: set[Any] = set()
-        """The attributes that a loader option has given their own SQL."""
-        self.latest_at = 0.0
-
-    def observe(self, query: Any) -> None:
-        self.filtered.update(each.attribute for each in internals.list_loads(query) if each.has_own_sql)
-        self.latest_at = monotonic()
-
-
 class _Streak(NamedTuple):
+    """Consecutive requests to one view in which the same attribute of one object has differed."""
+
     length: int
+    values_hash: int
     latest_at: float
 
 
-_streaks: Final[dict[tuple[str, Change], _Streak]] = {}
-"""The differences that a view has found in consecutive requests, keyed by the view's name and the difference."""
+_streaks: Final[dict[tuple[str, Any, str], _Streak]] = {}
+"""This process's streaks, keyed by the view's name, the object's identity and the attribute's name."""
 _mutex: Final = threading.Lock()
 
 
@@ -51,9 +40,13 @@ def make_changed_error(view: str, change: Change) -> Unavailable:
     )
 
 
-def check_repeatable(view: str, change: Change, queries: HookQueries) -> None:
-    """Raise LocalProtocolError if every request would find ``change`` after the restart that precedes the view."""
-    if change.mapper.attrs.get(change.name) in queries.filtered or _count(view, change, queries) >= _REPEATS_MAX:
+def check_repeatable(view: str, change: Change, filtered: Container[Any], began_at: float) -> None:
+    """Raise LocalProtocolError if every request would find ``change`` after the restart that precedes the view.
+
+    ``filtered`` has the attributes that the hooks' queries have given their own SQL. ``began_at`` is the time at which
+    their transaction began.
+    """
+    if change.mapper.attrs.get(change.name) in filtered or _keeps_recurring(view, change, began_at):
         raise LocalProtocolError(
             f"{view} did not run, because `join` or `isolation_level` restarts its transaction, and raftcoord cannot "
             f"load {change} again as the request's hooks or dependencies have filtered, computed or set it. Move that "
@@ -65,21 +58,21 @@ def check_repeatable(view: str, change: Change, queries: HookQueries) -> None:
 def forget_changes(view: str, unchanged: Container[Any]) -> None:
     """End the streaks of the objects whose identities are in ``unchanged``."""
     with _mutex:
-        for name, change in list(_streaks):
-            if name == view and change.key in unchanged:
-                del _streaks[name, change]
+        for name, key, attribute in list(_streaks):
+            if name == view and key in unchanged:
+                del _streaks[name, key, attribute]
 
 
-def _count(view: str, change: Change, queries: HookQueries) -> int:
-    """Return how many consecutive requests have found ``change``.
-
-    This finds the causes that no query shows, such as ``set_committed_value`` or a JSON value that a hook has changed.
-    """
+def _keeps_recurring(view: str, change: Change, began_at: float) -> bool:
+    """Record ``change``, and return whether the hooks seem to cause it, as with ``set_committed_value``."""
+    subject = view, change.key, change.name
     with _mutex:
-        streak = _streaks.pop((view, change), _Streak(0, 0.0))
-        if queries.latest_at >= streak.latest_at:  # concurrent requests can all have missed one write
-            streak = _Streak(streak.length + 1, monotonic())
-        _streaks[view, change] = streak
+        earlier = _streaks.get(subject)
+        if earlier is not None and began_at < earlier.latest_at:  # concurrent requests can all have missed one write
+            return False
+        length = 1 if earlier is None else earlier.length + 1
+        _streaks[subject] = _Streak(length, change.values_hash, monotonic())
         if len(_streaks) > _REMEMBERED_MAX:
             del _streaks[next(iter(_streaks))]
-        return streak.length
+    # With the same values as before, the row had its present content before the hooks read it.
+    return earlier is not None and (earlier.values_hash == change.values_hash or length >= _STREAK_MAX)
