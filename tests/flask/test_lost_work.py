@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from flask import Flask, after_this_request, g
+from flask import Flask, abort, after_this_request, g, redirect
 from sqlalchemy import func, insert, orm, select, text
 from sqlalchemy.exc import IntegrityError
 
@@ -262,3 +262,21 @@ def test_view_does_not_commit_without_the_task_of_a_second_session(app: Flask, s
     with pytest.raises(LocalProtocolError, match="no commit followed"):
         post(app, "/order")
     assert shop.orders == []
+
+
+def test_raised_redirect_is_not_sent_for_a_lost_commit(app: Flask) -> None:
+    @app.post("/<ending>")
+    @raft.atomic
+    def order(ending: str) -> Any:
+        db.session.add(Order(name="tea"))
+        if ending != "login":
+            db.session.commit()
+        if ending == "returned":
+            return redirect("/receipt")
+        abort(redirect("/receipt"))
+
+    with pytest.raises(LocalProtocolError, match="Return the response"):
+        post(app, "/raised")
+    assert [post(app, path).status_code for path in ("/login", "/returned")] == [302, 302]
+    with app.app_context():
+        assert db.session.scalar(select(func.count()).select_from(Order)) == 1

@@ -176,6 +176,25 @@ async def test_explicit_session_commit_is_rolled_back_when_endpoint_fails(
 
 
 @on_postgresql
+@pytest.mark.parametrize("has_committed", [False, True])
+async def test_raised_redirect_is_not_sent_for_a_lost_commit(site: Site, has_committed: bool) -> None:
+    @site.app.post("/")
+    @atomic()
+    def top_up(session: Session = site.session, user: Account = site.user) -> None:
+        user.amount += 100
+        if has_committed:
+            session.commit()
+        raise HTTPException(303, headers={"Location": "/receipt"})
+
+    if has_committed:
+        with pytest.raises(LocalProtocolError, match="Return the response"):
+            await site.post()
+    else:
+        assert await site.post() == 303
+    assert site.amount() == 0
+
+
+@on_postgresql
 @pytest.mark.parametrize("overwrites", [False, True])
 async def test_lock_of_a_dependencys_object_needs_populate_existing(site: Site, overwrites: bool) -> None:
     @site.app.post("/")
