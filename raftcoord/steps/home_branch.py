@@ -427,7 +427,9 @@ class HomeBranch:
 
         inserting = branch.session.dialect.with_lock_timeout(insert(), request.wait_ms)
         self._record_key_ownership(is_ours=await self._write(branch, inserting))
-        await request.release_lease()
+        # raftcoord's own connection keeps the lease, because the key is free for a moment when the ORM's takes over.
+        if branch.session.joined:
+            await request.release_lease()
 
     def _record_key_ownership(self, *, is_ours: bool) -> None:
         self.request.has_met_key, self.request.is_duplicate = True, not is_ours

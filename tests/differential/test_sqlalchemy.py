@@ -44,7 +44,6 @@ FAILED_COMMITS = (
 LOCKS_OF_LOADED_OBJECTS = ("lock_after_filtered_load", "lock_without_autoflush", "lock_of_changed_version")
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
-    "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
     "redirect": "A redirect commits",  # tests/flask/test_views.py, as is the next one
     "begin_in_view": "begin() in a decorated view",
     "states_after_commit": "Flask: commit() in a decorated view",

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from threading import Barrier, Event
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
 import pytest
 from sqlalchemy import NullPool, create_engine, event, text
 
-from raftcoord import Client, LocalProtocolError, RequestInProgress
+from raftcoord import Client, LocalProtocolError, RequestInProgress, Unavailable
 from raftcoord.client.txn.integration import services_of
 from raftcoord.databases.programs import ConnectionLost
-from raftcoord.integrations.sqlalchemy import Session, attach
+from raftcoord.integrations.sqlalchemy import JoinTicket, Session, attach
 from raftcoord.steps.key_lease import KeyLease
 from raftcoord.steps.request import KeyOptions
 from raftcoord.steps.states import RequestId
@@ -57,12 +58,82 @@ def test_key_and_task_do_not_connect_and_replay_runs_nothing(services: Services,
     assert (seen, services.spent()) == (["function", "checkout", "no statement"], {"stock": 1})
 
 
+@pytest.fixture
+def tenants(sessions: Any) -> tuple[list[str], list[str]]:
+    """Provide the selected tenants, and the one that was selected at each checkout."""
+    selected, seen = ["none"], list[str]()
+    event.listen(sessions.kw["bind"], "checkout", lambda *_: seen.append(selected[-1]))
+    return selected, seen
+
+
+@pytest.mark.parametrize("services", ["postgresql", "mariadb", "sqlite"], indirect=True)
+@pytest.mark.parametrize("start", ["step", "other database"])
+def test_listener_sees_tenant_that_is_selected_after_other_work(
+    services: Services, sessions: Any, provider: Provider, tenants: Any, start: str
+) -> None:
+    def work(session: Session) -> None:
+        if start == "step":
+            session.step(charge, "visa", 5)
+        else:
+            session.execute(SPEND, bind_arguments={"bind": services.orders.kw["bind"]})
+        selected.append("b")
+        spend(session)
+
+    (selected, seen), key = tenants, uuid4().hex
+    with sessions() as session:
+        for _ in range(2):
+            session.run(work, key=key)
+    assert seen == ["b"]
+    assert (services.spent(), provider.paid) == (
+        ({"stock": 1}, [5]) if start == "step" else ({"stock": 1, "orders": 1}, [])
+    )
+
+
+def join(services: Services, sessions: Any, work: Any, sends: int = 1) -> None:
+    def serve(headers: dict[str, str]) -> Any:
+        for number in range(sends):
+            with sessions() as session, pytest.raises(Unavailable) if number else nullcontext():
+                session.run_joined(work, tickets.setdefault(number, JoinTicket(headers)))
+        return SimpleNamespace(status_code=200, headers=tickets[0].receipt(200))
+
+    tickets: dict[int, JoinTicket] = {}
+    with services.order() as order:
+        order.http("stock", serve)
+
+
+@pytest.mark.parametrize("services", ["postgresql", "mariadb", "sqlite"], indirect=True)
+@pytest.mark.parametrize("writes", [False, True])
+def test_listener_sees_tenant_of_joined_view(services: Services, sessions: Any, tenants: Any, writes: bool) -> None:
+    def work(session: Session) -> None:
+        selected.append("b")
+        if writes:
+            spend(session)
+
+    selected, seen = tenants
+    join(services, sessions, work)
+    assert (seen, services.spent()) == (["b"], {"orders": 1, "stock": 1} if writes else {"orders": 1})
+
+
+@pytest.mark.parametrize("work", [spend, lambda session: None], ids=["writes", "does nothing"])
+def test_duplicate_of_joined_view_is_refused(services: Services, sessions: Any, work: Any) -> None:
+    join(services, sessions, work, sends=2)
+    assert services.spent() == ({"orders": 1, "stock": 1} if work is spend else {"orders": 1})
+
+
+def test_joined_view_must_connect_before_its_step(services: Services, sessions: Any, provider: Provider) -> None:
+    with pytest.raises(LocalProtocolError, match=r"call session\.connection\(\) first"):
+        join(services, sessions, lambda session: session.step(charge, "visa", 5))
+    assert not provider.paid
+    join(services, sessions, lambda session: (session.connection(), session.step(charge, "visa", 5)))
+    assert (provider.paid, services.spent()) == ([5], {"orders": 1})
+
+
 @pytest.mark.parametrize("size", [1, 2])
 def test_duplicates_share_a_small_pool(services: Services, sessions: Any, provider: Provider, size: int) -> None:
     def work(session: Session) -> str:
         runs.append(session)
         charged = session.step(charge, "visa", 5)
-        assert engine.pool.checkedout()
+        assert count_leases(services) == 1
         spend(session)
         return charged
 
@@ -126,10 +197,10 @@ def test_copy_of_engine_does_not_lose_a_task(services: Services, sessions: Any, 
         session.execute(SPEND, bind_arguments={"bind": sessions.kw["bind"].execution_options(tenant="a")})
 
     key = uuid4().hex
-    with sessions() as session, suppress(LocalProtocolError):
+    with sessions() as session:
         session.run(work, key=key)
     tasks = services.banks["stock"].sql(f"SELECT 1 FROM raftcoord.rc_tasks WHERE request_key = '{key}'")
-    assert (services.spent(), len(tasks)) == (({}, 0) if is_early else ({"stock": 1}, 1))
+    assert (services.spent(), len(tasks)) == ({"stock": 1}, 1)
 
 
 @pytest.mark.parametrize("services", ["postgresql", "mariadb", "sqlite"], indirect=True)

@@ -110,14 +110,14 @@ def test_duplicate_that_overtakes_the_restart_wins(services: Services, sessions:
 
     def overtake(*_: object) -> None:
         with sessions(info={"name": "duplicate"}) as duplicate:
-            duplicate.run(work, key=key)
+            duplicate.run(work, key=key, operation="buy")
 
     def first(session: Session) -> str:
         event.listen(sessions.kw["bind"], "checkout", overtake, once=True)
         return work(session)
 
     with sessions(info={"name": "first"}) as session:
-        assert session.run(first, key=key) == "duplicate"
+        assert session.run(first, key=key, operation="buy") == "duplicate"
     assert services.spent() == {"stock": 1}
 
 

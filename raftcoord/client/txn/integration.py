@@ -86,10 +86,12 @@ class Integration(NamedTuple):
         self.tx._request = request
         self.tx._home = self.tx._coordinator.home = None
 
-    def insert_key(self) -> None:
-        """Insert the request's key now, if the home database is already enlisted."""
+    def insert_key(self, *, may_connect: bool = False) -> None:
+        """Insert the request's key now, if the home database is enlisted or raftcoord ``may_connect`` to it."""
         home = self.tx._home_branch()
-        if (store := home.request.home.opened) and self.tx._coordinator.find_branch(store.resource.name):
+        if (store := home.request.home.opened) and (
+            may_connect or self.tx._coordinator.find_branch(store.resource.name)
+        ):
             run_now(home.join())
 
     def discard_branch(self, name: str) -> None:

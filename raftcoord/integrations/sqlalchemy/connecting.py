@@ -1,8 +1,9 @@
 """Opens the connections of ``Session.run`` with the options that the caller and the function ask for.
 
 A keyed or joined request connects before its function runs, so that a duplicate waits there. If connecting runs
-listeners, they must see what a keyed function has set. The key is then inserted at the function's first statement, step
-or call. Until then, duplicates wait for a lease (steps/key_lease.py).
+listeners, they must see what the function has set, such as its tenant. The session then connects only when the function
+uses it. Until then, duplicates of a key wait for a lease (steps/key_lease.py), and any earlier step, call or statement
+in another database inserts the key on raftcoord's own connection.
 
 The function must not notice an early connection. Its first use therefore applies ``execution_options`` and fires
 ``after_begin``. An option such as the isolation level needs a new transaction, so the branch, which contains only the
@@ -31,6 +32,8 @@ class Connector:
         self._atomic, self._begin = atomic, begin
         self.key_bind: Engine | Connection | None = None
         """The bind of the home database, if the transaction has a key."""
+        self.joined_bind: Engine | Connection | None = None
+        """The bind that the caller's ticket names, in a joined request."""
         self._early: Connection | None = None
         """The early connection, until the application uses it."""
 
@@ -50,14 +53,32 @@ class Connector:
             self._early = early
 
     def insert_key(self, transaction: SessionTransaction, *connecting: Engine | Connection) -> None:
-        """Connect to the key's database, unless the transaction already uses it or is ``connecting`` to it."""
-        if self.key_bind is not None:
-            used = {Attached.of(each.dialect) for each in (*connecting, *open_connections(transaction))}
-            if Attached.of(self.key_bind.dialect) not in used:
-                self.connect_early(transaction, self.key_bind)
+        """Insert the key, unless the transaction already uses its database or is ``connecting`` to it."""
+        if self.key_bind is None or _is_used(self.key_bind, transaction, *connecting):
+            return
+        if connects_late(self.key_bind):
+            self._atomic.insert_key_on_own_connection()
+        else:
+            self.connect_early(transaction, self.key_bind)
+
+    def before_call(self, transaction: SessionTransaction) -> None:
+        """Make sure that a duplicate request stops here, before it calls a step, a participant or a service."""
+        if self.joined_bind is not None and not _is_used(self.joined_bind, transaction):
+            raise LocalProtocolError(
+                "a joined view must connect before its first step or call, but the engine has connection listeners, "
+                "which may need a tenant that is not selected yet. Nothing was called. Select the tenant, and call "
+                "session.connection() first. If the listeners need nothing from the view, create the engine with "
+                'execution_options={"raftcoord_connect_early": True}'
+            )
+        self.insert_key(transaction)
+
+    def join_caller(self, transaction: SessionTransaction) -> None:
+        """Connect to the joined database if the view has not. That refuses a duplicate request."""
+        if self.joined_bind is not None and not _is_used(self.joined_bind, transaction):
+            self.connect_early(transaction, self.joined_bind)
 
     def end(self) -> None:
-        self._atomic.isolation_level = self._early = self.key_bind = None
+        self._atomic.isolation_level = self._early = self.key_bind = self.joined_bind = None
 
     def wrap(self, transaction: SessionTransaction, connect: Callable[..., Connection]) -> Callable[..., Connection]:
         return partial(self._connect, transaction, connect)
@@ -120,6 +141,21 @@ class Connector:
             connection.execution_options(**rest)
         internals.fire_after_begin(transaction, connection)
         return True
+
+
+def connects_late(bind: Any) -> bool:
+    """Return whether connecting must wait for the function, because listeners may read what it sets."""
+    if bind is None or isinstance(bind, Connection):  # the function may use a connection directly
+        return False
+    events = bind.dispatch
+    return not bind.get_execution_options().get("raftcoord_connect_early") and bool(
+        bind.pool.dispatch.checkout or bind.dialect.dispatch.do_connect or events.engine_connect or events.begin
+    )
+
+
+def _is_used(bind: Engine | Connection, transaction: SessionTransaction, *connecting: Engine | Connection) -> bool:
+    used = {Attached.of(each.dialect) for each in (*connecting, *open_connections(transaction))}
+    return Attached.of(bind.dialect) in used
 
 
 def has_level(transaction: SessionTransaction, level: str) -> bool:
