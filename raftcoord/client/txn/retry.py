@@ -304,7 +304,9 @@ async def _plan_retry(
         pause_s = policy.next_backoff(
             error, has_key=request.has_key, is_late=_timed_out_with_reusable_steps(request, tx)
         )
-        if request.join is not None or (tx is not None and tx._coordinator.service_calls.forbids_retry):
+        if request.join is not None or request.forbids_retry:
+            pause_s = None
+        if tx is not None and tx._coordinator.service_calls.forbids_retry:
             pause_s = None
         while True:
             if pause_s is None or tx is None or await wait_until_released(tx._coordinator):
