@@ -17,6 +17,7 @@ from django.db import connections, transaction
 
 from raftcoord import limits
 from raftcoord._internal import no_nodes, user_code
+from raftcoord._internal.enclosures import Enclosure, separately
 from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.joined.calls import CallRules
 from raftcoord.client.txn.joined.sending import OutgoingRequest
@@ -188,7 +189,7 @@ class _Steps:
         known = self._known[job.id]
         assert known.step._undo is not None
         try:
-            with context.activate(job.context):
+            with context.activate(job.context), separately():
                 if known.result is UNKNOWN:
                     known.result = fetch_provider_result(known.step, job.id, job.arguments or "")
                 if known.result is not UNKNOWN:
@@ -220,6 +221,7 @@ class Rehearsal:
         self._calls = CallRules(self._own_txid, self._rollback_only, Lifecycle())
         self._services: dict[str, _Row] = {}
         self.operations = Operations(ConnectionLock(False, None))
+        self.enclosure = Enclosure(is_open=True)
         self._steps = _Steps(self._branches, self.operations)
         self._savepoints = contextlib.ExitStack()
         for block in filter(None, (handover.claim_block(connections[alias]) for alias in branches)):
@@ -333,6 +335,7 @@ class Rehearsal:
         Raises Aborted or LocalProtocolError in the same cases as a real transaction.
         """
         self.operations.close()
+        self.enclosure.is_open = False
         try:
             with contextlib.suppress(RolledBackError), self._savepoints:
                 if kind is not None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+import raftcoord
 from raftcoord import AbortCause, Aborted, AsyncClient, Client, LocalProtocolError, LockLost
 from raftcoord.client.txn import fences as block_fences
 from raftcoord.config import Config
@@ -160,7 +161,8 @@ def test_reads_after_fence_see_earlier_commits(client: Client, fenced: Bank, dri
         client.transaction() as tx,
     ):
         cursor = tx.enlist(connection, "bank").cursor()
-        work(client, late, first, 1000)
+        with raftcoord.separately():
+            work(client, late, first, 1000)
         tx.fence("bank", second)
         cursor.execute("SELECT amount FROM accounts WHERE name = 'alice'")
         assert cursor.fetchone() == (1100,)
@@ -178,7 +180,8 @@ def test_rolled_back_fence_aborts_transaction(client: Client, fenced: Bank, driv
                 tx.fence("bank", second)
                 raise ZeroDivisionError
             if driver[0] == "psycopg":
-                work(client, other, first, 1000)
+                with raftcoord.separately():
+                    work(client, other, first, 1000)
             tx.fence("bank", second)
             asyncio.run(add(ours, 10))
 

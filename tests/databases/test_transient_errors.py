@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from psycopg import IsolationLevel
 
+import raftcoord
 from raftcoord import AbortCause, Aborted, Client, LocalProtocolError
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
@@ -114,7 +115,7 @@ def test_serialization_failure_has_its_own_cause(client: Client, pg: PostgreSqlB
             late.enlist(one, "bank")
             assert late.txid
             one.execute(look)
-            with client.transaction() as early:
+            with raftcoord.separately(), client.transaction() as early:
                 early.enlist(other, "bank")
                 assert early.txid
                 other.execute(look)

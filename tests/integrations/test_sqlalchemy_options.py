@@ -14,6 +14,7 @@ from sqlalchemy import event, text
 from sqlalchemy.exc import DatabaseError, IntegrityError, OperationalError
 from werkzeug.exceptions import Conflict
 
+import raftcoord
 from raftcoord import AbortCause, Aborted, LocalProtocolError
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.integrations.http import NOT_COMMITTED, answer
@@ -109,7 +110,7 @@ def test_duplicate_that_overtakes_the_restart_wins(services: Services, sessions:
         return str(session.info["name"])
 
     def overtake(*_: object) -> None:
-        with sessions(info={"name": "duplicate"}) as duplicate:
+        with raftcoord.separately(), sessions(info={"name": "duplicate"}) as duplicate:
             duplicate.run(work, key=key, operation="buy")
 
     def first(session: Session) -> str:

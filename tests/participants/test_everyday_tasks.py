@@ -150,9 +150,7 @@ def test_expired_hold_is_not_paid(caller: Client, url: str, bank_url: str, tmp_p
     assert query(bank_url, "SELECT cents FROM entries") == []
 
 
-def test_submit_inside_reserve_stays_committed(
-    cluster: OneNodeCluster, caller: Client, url: str, bank_url: str
-) -> None:
+def test_submit_inside_reserve_is_refused(cluster: OneNodeCluster, caller: Client, url: str, bank_url: str) -> None:
     class PayingSeats(Seats):
         def reserve(self, db: Any, order: Any) -> dict[str, int]:
             assert caller.submit({"bank": [-300]}, wait="completed")
@@ -161,4 +159,4 @@ def test_submit_inside_reserve_stays_committed(
     cluster.serve(lambda: PayingSeats("seats", url), "seats")
     assert not caller.saga({"seats": ORDER, "sales": "another order"}, wait="completed", timeout=30)
     assert query(url, "SELECT state FROM seats") == []
-    assert query(bank_url, "SELECT cents FROM entries") == [-300]
+    assert query(bank_url, "SELECT cents FROM entries") == []

@@ -17,6 +17,7 @@ import pytest
 from fastapi import Depends, FastAPI
 from sqlalchemy import event
 
+import raftcoord
 from raftcoord import COMMIT, Aborted, Deadlock, Declined, LockLost, NotLocked, Refused, Unavailable
 from raftcoord.api.operations import KEEP_LOCK, LOCKS
 from raftcoord.client.txn.joined.shared import get_join_state
@@ -389,7 +390,8 @@ def test_reused_session_keeps_the_info_of_each_transaction_apart(services: Servi
         return lambda given: given.info.setdefault("mails", []).append(name)
 
     with checkout(services, serve(session, mail("joined")), commits=commits):
-        session.run(mail("alone"))
+        with raftcoord.separately():
+            session.run(mail("alone"))
         assert sent == [("a", ["alone"])]
     wait_for_hooks(services)
     assert sent[1:] == [("a", ["joined"])] * commits

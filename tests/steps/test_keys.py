@@ -67,7 +67,8 @@ def test_concurrent_duplicates_commit_once(shop: Shop) -> None:
 @EACH
 def test_duplicate_request_that_raises_refusal_returns_original_result(shop: Shop) -> None:
     def duplicate(tx: Attempt) -> str:
-        shop.new_client().run(lambda tx: "the original", key="k", operation="buy")
+        with raftcoord.separately():
+            shop.new_client().run(lambda tx: "the original", key="k", operation="buy")
         raise CardDeclined("sold out")
 
     assert shop.client.run(duplicate, key="k", operation="buy") == "the original"
@@ -77,7 +78,7 @@ def test_duplicate_request_that_raises_refusal_returns_original_result(shop: Sho
 def test_duplicate_raises_request_in_progress(shop: Shop) -> None:
     def original(tx: Attempt) -> None:
         shop.spend(tx)
-        with pytest.raises(RequestInProgress, match="'k' is in progress"):
+        with pytest.raises(RequestInProgress, match="'k' is in progress"), raftcoord.separately():
             shop.new_client().run(lambda tx: None, key="k", timeout=0.4, attempts=1)
 
     shop.client.run(original, key="k", timeout=30)

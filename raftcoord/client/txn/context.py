@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
-from contextvars import Token
 from typing import TYPE_CHECKING, Any, TypeVar
-from weakref import ref
 
 from raftcoord._internal import failure_points
+from raftcoord._internal.enclosures import Enclosure, refuse_if_nested, separately
 from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.joined.locks import JoinedLocks
 from raftcoord.client.txn.joined.service import JoinedCoordinator
-from raftcoord.client.txn.nesting import open_block, set_runner
+from raftcoord.client.txn.nesting import set_runner
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
@@ -38,7 +36,6 @@ class TransactionBlock:
 
     def __init__(
         self,
-        client: object,
         services: ClientServices,
         coordinator: ClientCoordinator,
         request: Request | None,
@@ -63,8 +60,9 @@ class TransactionBlock:
             coordinator.enforce_timeout()
             self._home_branch()
         self._entered = False
-        self._owner = client
-        self._token: Token[Any] | None = None
+        self._enclosure = Enclosure()
+        self._is_implicit = False
+        """Whether a session has begun this transaction for its own statements. It then behaves like a plain one."""
 
     @property
     def txid(self) -> TxId | None:
@@ -117,6 +115,7 @@ class TransactionBlock:
 
     def _begin_work(self) -> None:
         self._check_open()
+        self._make_explicit()
         self._operations.note_work()
         if self.before_work is not None:
             self.before_work()
@@ -138,7 +137,8 @@ class TransactionBlock:
     async def _call_service(self, service: str, sending: OutgoingRequest) -> Any:
         call = await self._begin_http(service)
         try:
-            response = await self._services.call(sending.with_ticket(call.ticket))
+            with separately():  # a test client runs the service in this context
+                response = await self._services.call(sending.with_ticket(call.ticket))
         except Exception as error:
             raise self._coordinator.service_calls.end_with_error(call, error) from error
         return await self._end_http(call, response)
@@ -247,20 +247,31 @@ class TransactionBlock:
     def _mark_entered(self) -> None:
         if self._entered:
             raise LocalProtocolError("a transaction can be entered only once; begin a new one")
+        if self._request is None and not self._is_implicit:  # a request is checked before its first attempt
+            refuse_if_nested("a transaction")
         self._entered = True
+
+    def _make_explicit(self) -> None:
+        """Treat a session's transaction as a block from its first call, step, task or message."""
+        if self._is_implicit:
+            refuse_if_nested("a session's call, step, task or message", own=self._enclosure)
+            self._is_implicit = False
+            self._enclose()
+
+    def _enclose(self) -> None:
+        """Refuse other transactions in the current context until this one ends."""
+        self._enclosure.is_open = True
+        self._enclosure.enter()
 
     def _set_as_current(self) -> None:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
-        self._token = open_block.set(ref(self))
+        self._enclosure.is_open = not self._is_implicit
         set_runner(self)
         if self._request is not None and self._request.join is not None:
             self._joined_locks = JoinedLocks(self._lock_txid, self._request.join.ticket.left_ms / 1000)
 
     def _unset_as_current(self) -> None:
-        token, self._token = self._token, None
-        if token is not None:
-            with suppress(ValueError):  # a framework may exit the block in a different context
-                open_block.reset(token)
+        self._enclosure.is_open = False
 
     def _check_open(self) -> None:
         """Raise LocalProtocolError unless the block has been entered and is still open."""

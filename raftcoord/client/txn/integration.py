@@ -85,6 +85,12 @@ class Integration(NamedTuple):
         """Make a transaction that has no key, step, task or message an attempt of ``request``."""
         self.tx._request = request
         self.tx._home = self.tx._coordinator.home = None
+        self.tx._is_implicit = False
+        self.tx._enclose()
+
+    def refuse_inner_transactions(self) -> None:
+        """Treat a session's transaction as a block, because the application has begun it explicitly."""
+        self.tx._enclose()
 
     def insert_key(self, *, may_connect: bool = False) -> None:
         """Insert the request's key now, if the home database is enlisted or raftcoord ``may_connect`` to it."""

@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
+from raftcoord._internal.enclosures import separately
 from raftcoord._internal.user_code import current_task
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.running_step import RunningStep
@@ -271,7 +272,7 @@ class Operations:
         step = RunningStep(self.owner, name)
         token = _step.set(step)
         try:
-            with self._watch(step, sessions):
+            with self._watch(step, sessions), separately():  # the step's undo reverses its transactions
                 yield
         finally:
             step.is_over = True

@@ -26,12 +26,20 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+)
 from inspect import isasyncgen, isawaitable, isgenerator
 from time import sleep
 from typing import Any, Final, TypeVar
 
 from raftcoord._internal.backoff import backoff
+from raftcoord._internal.enclosures import refuse_if_nested, separately
 from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.transport.deadlines import validate_attempts
@@ -229,8 +237,11 @@ def run_request(
         except StopIteration as stop:
             raise _WrappedStopIteration(stop) from None
 
+    # An HTTP request is independent of its caller, even if a test client or a server passes on the caller's context.
+    is_view = request.is_http or request.join is not None
     try:
-        return run_now(_run_request(request, attempt, policy, last, completion, sleep))
+        with separately() if is_view else nullcontext():
+            return run_now(_run_request(request, attempt, policy, last, completion, sleep))
     except _WrappedStopIteration as stopped:
         raise stopped.args[0] from None
 
@@ -255,6 +266,7 @@ async def _run_request(
     ``last()`` returns the transaction of the latest attempt. That transaction's participants are released before the
     next attempt starts.
     """
+    refuse_if_nested("a transaction", has_key=request.has_key)
     try:
         while True:
             try:

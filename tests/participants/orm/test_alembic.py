@@ -14,6 +14,7 @@ from alembic.operations import Operations, ops
 from sqlalchemy import Column, Integer, MetaData, NullPool, Table, create_engine, text
 from sqlalchemy.orm import Session, sessionmaker
 
+import raftcoord
 from raftcoord import testing
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.serve import serve_in_thread
@@ -90,7 +91,7 @@ class Shop:
         """Drop the tables while an order of 10 and one of 20 are prepared. Commit the first, and return its txid."""
         with self.client.transaction(wait="decided") as committed:
             committed.call("stock", 10)
-            with suppress(InterruptedError), self.client.transaction(wait="decided") as aborted:
+            with suppress(InterruptedError), raftcoord.separately(), self.client.transaction(wait="decided") as aborted:
                 aborted.call("stock", 20)
                 before_drop()
                 assert self.migrate() == {"raftcoord_branches", "raftcoord_participants"}

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import raftcoord
+from raftcoord._internal import enclosures
 from tests.databases.connections import maybe_await
 from tests.steps.generated import services, stories
 from tests.steps.generated.process import process
@@ -53,7 +54,17 @@ def lifetime(account: str) -> int:
     return (6 if "async" in account else 24) * HOUR
 
 
+def can_start_transaction() -> bool:
+    try:
+        enclosures.refuse_if_nested("a transaction")
+    except raftcoord.LocalProtocolError:
+        return False
+    return True
+
+
 def send(key: str, call: Call, faults: tuple[str, ...]) -> int:
+    if not can_start_transaction():
+        play.problems.append(f"a step, undo or task cannot start a transaction: {call}")
     with process.working():
         try:
             return play.provider.send(key, call, faults, lifetime(call.account))
@@ -189,7 +200,7 @@ class Run:
         order = Write("second" if self.request.order == "elsewhere" else "default")
         body = [*self.request.body, order] if self.request.order == "last" else [order, *self.request.body]
         if tx.on_commit:
-            await maybe_await(tx.on_commit(lambda: attempt.hooks.append(None)))
+            await maybe_await(tx.on_commit(attempt.on_commit))
         await attempt.block(body, ())
         process.check()
         attempt.has_returned = True
@@ -212,6 +223,11 @@ class Attempt:
     @property
     def is_over(self) -> bool:
         return self.run.outcome is not None or self is not self.run.attempts[-1]
+
+    def on_commit(self) -> None:
+        self.hooks.append(None)
+        if not can_start_transaction():
+            play.problems.append(f"on_commit cannot start a transaction: attempt {self.number}")
 
     def received(self, kind: type) -> list[Work]:
         return [each for each in self.work if isinstance(each.statement, kind) and each.value is not None]
@@ -236,6 +252,8 @@ class Attempt:
                 self.work.append(work := Work(statement, savepoints, [each.value for each in self.kept(Step)]))
                 work.value = await getattr(self, type(statement).__name__.lower())(work)
                 play.note(f"  attempt {self.number}: {statement} returns {work.value}")
+            case stories.Nest() if can_start_transaction():
+                play.problems.append(f"a transaction starts inside another: attempt {self.number}")
             case stories.Raise(error) if error != "conflict" or self is self.run.attempts[0]:
                 raise {"bug": Bug, "refusal": Refusal, "conflict": Conflict}[error](error)
             case Interrupt(kind, at) if self is self.run.attempts[0] and not self.run.is_duplicate:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from tests.steps.generated.entries import ENTRIES
 from tests.steps.generated.stories import (
     HOUR,
     Gather,
     Interrupt,
+    Nest,
     Part,
     Publish,
     Raise,
@@ -45,6 +47,12 @@ EXAMPLES = [
     *(
         requests(f"{kind}-block-async", [Gather([Reserve(2), rolled_back(Reserve(8), Publish())]), Publish()])
         for kind in ("client", "sqlalchemy", "django")
+    ),
+    # A second transaction. A session's own block behaves like a plain one until its first task.
+    *(
+        requests(entry, [Task()] * ("sqlalchemy-block" in entry) + [Gather([Nest()]) if "async" in entry else Nest()])
+        for entry in ENTRIES
+        if "native" not in entry
     ),
     # The order of calls and undos
     requests("client-run", [Step("grant"), CRASH], [Step("grant", 2)]),

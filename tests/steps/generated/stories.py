@@ -66,6 +66,11 @@ class Publish(Part):
 
 
 @part
+class Nest(Part):
+    """Tries to start a second transaction."""
+
+
+@part
 class Raise(Part):
     """A "bug", a "refusal", or a "conflict", which is retryable and happens only in the first attempt."""
 
