@@ -37,12 +37,6 @@ def dependencies_of(request: Request) -> Iterator[Any]:
     return walk(route_of(request).dependant)
 
 
-def middleware_of(request: Request) -> Iterator[Any]:
-    """Yield each middleware's class. For an ``@app.middleware`` function, yield the function instead."""
-    for kind, *_, options in getattr(request.scope.get("app"), "user_middleware", ()):
-        yield options.get("dispatch", kind)
-
-
 def wrap_send(wrap: Callable[[Scope, Send], Send]) -> None:
     """Patch all Starlette applications to pass their ASGI ``send`` function through ``wrap``.
 
@@ -71,9 +65,29 @@ def wrap_requests(block: Callable[[], AbstractContextManager[None]]) -> None:
 
 
 def check_request(request: Request) -> None:
-    """Raise ConfigError if ``call_after_dependencies`` would fail, which is first called after the prepare."""
-    if "fastapi_middleware_astack" not in request.scope:
-        raise make_unsupported_error("fastapi", "the scope entry 'fastapi_middleware_astack'")
+    """Raise ConfigError unless the request has FastAPI's exit stacks, which are first used after the transaction."""
+    for name in "fastapi_middleware_astack", "fastapi_inner_astack", "fastapi_function_astack":
+        if name not in request.scope:
+            raise make_unsupported_error("fastapi", f"the scope entry {name!r}")
+
+
+def raise_in_dependencies(request: Request, error: Exception) -> None:
+    """Raise ``error`` at each dependency's ``yield`` when the endpoint has returned, and then send its response.
+
+    If the endpoint raised the error instead, the application's handler for that status could replace the response,
+    and drop headers such as Retry-After.
+    """
+    of_request, of_function = request.scope["fastapi_inner_astack"], request.scope["fastapi_function_astack"]
+
+    async def unwind() -> None:
+        try:
+            async with of_request.pop_all(), of_function.pop_all():
+                raise error
+        except Exception as raised:
+            if raised is not error:
+                raise
+
+    of_function.push_async_callback(unwind)  # it runs first, and in the task that has entered the dependencies
 
 
 def call_after_dependencies(request: Request, callback: Callable[[], None]) -> None:
@@ -100,7 +114,6 @@ def check_names() -> None:
     _ = response.headers
     require_names("starlette", response, "_headers raw_headers")
     require_names("starlette", Request({"type": "http"}), "_form")
-    require_names("starlette", Starlette(), "user_middleware")
     _check_included_routes()
 
 

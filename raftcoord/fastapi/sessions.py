@@ -91,12 +91,14 @@ class SessionSource:
         is_positional = parameter is self._parameters[0] and parameter.kind is not parameter.KEYWORD_ONLY
         return [named.pop(parameter.name)] if is_positional and self._factory else [], named
 
-    def find_sessions(self, arguments: dict[str, Any]) -> list[Any]:
+    @staticmethod
+    def find_sessions(arguments: dict[str, Any]) -> list[Any]:
         """Return the sessions that appear in ``arguments``, either directly or through ORM objects."""
-        found = []
+        found: list[Any] = []
         for value in arguments.values():
-            state = sqlalchemy.inspect(value, raiseerr=False)
-            if isinstance(state, orm.InstanceState):
+            # Inspecting the value itself would connect if it is an engine.
+            if isinstance(sqlalchemy.inspect(type(value), raiseerr=False), orm.Mapper):
+                state = orm.attributes.instance_state(value)
                 found.append(state.session and (state.async_session or state.session))
             elif isinstance(value, orm.Session) or hasattr(type(value), "sync_session_class"):
                 found.append(value)

@@ -6,7 +6,6 @@ import re
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import Any
 
 import pytest
 import sqlalchemy
@@ -39,7 +38,7 @@ SQLALCHEMY = {
     "asyncpg": "_transaction _started _handle_exception",
 }
 FASTAPI = {
-    "Request": "_form app.user_middleware",
+    "Request": "_form",
     "Response": "_headers",
     "APIRoute": "dependant.dependencies dependant.call response_class.value",
 }
@@ -98,10 +97,6 @@ async def test_fastapi_has_its_private_names() -> None:
     def note(request: Request) -> None:
         requests.append(request)
 
-    @app.middleware("http")
-    async def middleware(request: Request, call_next: Any) -> Any:
-        return await call_next(request)
-
     router.get("/")(lambda: None)
     app.include_router(router, dependencies=[Depends(note)])
     async with web_client(app) as web:
@@ -109,9 +104,8 @@ async def test_fastapi_has_its_private_names() -> None:
     route = of_fastapi.route_of(requests[0])
     assert (response := JSONResponse({})).headers
     assert missing(FASTAPI, Request=requests[0], Response=response, APIRoute=route) == []
-    assert "fastapi_middleware_astack" in requests[0].scope
+    of_fastapi.check_request(requests[0])
     assert list(of_fastapi.dependencies_of(requests[0])) == [note], "effective_route_context"
-    assert list(of_fastapi.middleware_of(requests[0])) == [middleware], "user_middleware"
     assert of_fastapi.response_class_of(route) is JSONResponse
 
 

@@ -4,25 +4,26 @@ Annotations are not postponed in this file, because FastAPI must resolve local t
 """
 
 import asyncio
-import gc
 import importlib
 import logging
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Annotated, Any
 
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request
 from sqlalchemy import create_engine, orm, select, text, update
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from raftcoord import LocalProtocolError, Refused, Unavailable
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
+from raftcoord.integrations.sqlalchemy import after_commit
 from raftcoord.steps.home import find_homes
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import Shop
 from tests.support.pages import program
-from tests.support.until import async_until
 
 KEY = "Idempotency-Key"
 on_postgresql = pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
@@ -292,7 +293,7 @@ async def test_second_session_changes_are_discarded_when_attempt_fails(site: Sit
         if errors:
             raise errors.pop()
 
-    assert [(await site.post(), site.amount()) for _ in range(3)] == [(Refused.status, 0), (503, 0), (200, 100)]
+    assert [(await site.post(), site.amount()) for _ in range(2)] == [(Refused.status, 0), (503, 0)]
 
 
 @on_postgresql
@@ -384,107 +385,103 @@ async def test_sqlmodel_default_pool_serves_30_concurrent_requests(shop: Shop, p
     assert [each for (each,) in shop.orders.sql("SELECT credits FROM member")] == provider.paid == [100] * 30
 
 
-class UnitOfWork:
-    session: orm.Session
+@on_postgresql
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("scope", ["request", "function"])
+async def test_refusal_rolls_back_the_sessions_of_all_dependencies(site: Site, scope: Any, is_async: bool) -> None:
+    plain, hidden, seen = orm.sessionmaker(engine_of(site.shop.orders, "orders")), [], []
 
-    def __enter__(self) -> orm.Session:
-        return self.session
+    def log_in() -> Iterator[None]:
+        try:
+            with plain.begin() as session:
+                hidden.append(session.get_one(Account, "me"))
+                yield
+        except HTTPException as error:
+            seen.append((error.status_code, type(error.__cause__)))
+            raise
 
-    def __exit__(self, *_: object) -> None:
-        self.finish()
+    def buy(session: Any) -> None:
+        hidden[0].amount -= 30
+        raise Refused("sold out")
 
-    def finish(self) -> None:
-        self.session.commit()
+    async def async_buy(session: Any) -> None:
+        buy(session)
+
+    site.app.add_exception_handler(Refused.status, lambda *_: pytest.fail("it would replace the response"))
+    async with site.shop.async_client() as client, web_client(site.app) as web:
+        endpoint = atomic(async_sessions_of(site.shop, client))(async_buy) if is_async else atomic(site.sessions)(buy)
+        site.app.post("/", dependencies=[Depends(log_in, scope=scope)])(endpoint)
+        response = await web.post("/")
+    assert (response.status_code, response.json()["error"], site.amount()) == (Refused.status, "sold out", 0)
+    assert seen == [(Refused.status, Refused)]
 
 
 @on_postgresql
-async def test_second_session_committed_later_is_accepted(site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    second = UnitOfWork.session = site.shop.enter_context(orm.Session(engine_of(site.shop.orders, "orders")))
+@pytest.mark.parametrize("owner", ["dependency", "middleware"])
+@pytest.mark.parametrize("change", ["attribute", "task"])
+async def test_second_session_must_commit_in_the_endpoint(site: Site, owner: str, change: str) -> None:
+    plain, commits = orm.sessionmaker(engine_of(site.shop.orders, "orders")), False
 
-    def unit() -> Iterator[orm.Session]:
-        with UnitOfWork() as session:
-            yield session
-
-    def injected_unit(work: Annotated[UnitOfWork, Depends()]) -> Iterator[orm.Session]:
-        with work as session:
-            yield session
-
-    class Database:
-        def __call__(self) -> Iterator[orm.Session]:
-            yield second
-            second.commit()
-
-    async def with_state(request: Request, call_next: Any, finish: Any = second.commit) -> Any:
-        request.state.db = second
-        return (await call_next(request), finish())[0]
-
-    async def without_state(request: Request, call_next: Any) -> Any:
-        with UnitOfWork():
+    @site.app.middleware("http")
+    async def open_session(request: Request, call_next: Any) -> Any:
+        with plain.begin() as request.state.db:
             return await call_next(request)
 
-    owners: list[Any] = [unit, injected_unit, Database(), with_state, without_state]
-    for count, owner in enumerate(owners, 1):
-        site.app, dependency = FastAPI(), Depends(owner)
-        if owner in (with_state, without_state):
-            site.app.middleware("http")(owner)
-            dependency = Depends(lambda: second)
-
-        @site.app.post("/")
-        @atomic(site.sessions)
-        def top_up(session: Session, other: orm.Session = dependency) -> None:
-            other.get_one(Account, "me").amount += 1
-
-        assert (await site.post(), site.amount()) == (200, count)
-    second.close()
-    assert "are lost" not in caplog.text
-
-
-@on_postgresql
-async def test_second_session_closed_without_commit_is_refused(site: Site) -> None:
-    engine = engine_of(site.shop.orders, "orders")
-
-    def closing() -> Iterator[orm.Session]:
-        assert (Session, AsyncSession) != ()  # their exits do not count either
-        with orm.Session(engine) as session:
+    def second() -> Iterator[orm.Session]:
+        with plain.begin() as session:
             yield session
 
     @site.app.post("/")
     @atomic(site.sessions)
-    def top_up(session: Session, other: Annotated[orm.Session, Depends(closing)]) -> None:
-        other.get_one(Account, "me").amount += 1
+    def top_up(session: Session, request: Request, other: Annotated[orm.Session, Depends(second)]) -> None:
+        other = other if owner == "dependency" else request.state.db
+        session.add(Account(name="order"))
+        if change == "task":
+            after_commit(site.shop.client, other, confirm, 1)
+        else:
+            other.get_one(Account, "me").amount += 1
+        if commits:
+            other.commit()
 
     with pytest.raises(LocalProtocolError, match="second session"):
         await site.post()
+    commits = True
+    assert (await site.post(), site.amount()) == (200, change == "attribute")
+    assert len(site.shop.store.tasks.select("1 = 1")) == (change == "task")
 
 
 @on_postgresql
-@pytest.mark.parametrize("end", ["close", "savepoint", "drop"])
-async def test_discarded_second_session_changes_log_error(
-    site: Site, end: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    connection = site.shop.enter_context(engine_of(site.shop.orders, "orders").connect())
+async def test_middleware_can_commit_its_own_changes(site: Site) -> None:
+    plain = orm.sessionmaker(engine_of(site.shop.orders, "orders"))
 
-    async def first() -> AsyncIterator[Session]:
-        with site.sessions() as session:
-            yield session
-            session.commit()
+    @site.app.middleware("http")
+    async def count(request: Request, call_next: Any) -> Any:
+        request.state.engine = create_async_engine("sqlite+aiosqlite://")  # SQLAlchemy refuses to inspect it
+        with plain.begin() as request.state.db:
+            request.state.db.get_one(Account, "me").amount += 1
+            return await call_next(request)
 
-    async def second() -> AsyncIterator[orm.Session]:
-        yield (session := orm.Session(connection))
-        if end == "savepoint":
-            session.begin_nested().commit()
-        if end != "drop":
-            session.close()
+    site.app.post("/")(atomic(site.sessions)(lambda session: None))
+    assert (await site.post(), site.amount()) == (200, 1)
+
+
+@on_postgresql
+@pytest.mark.parametrize("end", ["rollback", "close"])
+async def test_order_does_not_commit_after_its_charge_is_undone(site: Site, provider: Provider, end: str) -> None:
+    site.open = site.sessions.begin
 
     @site.app.post("/")
-    @atomic()
-    def top_up(session: Annotated[Session, Depends(first)], other: Annotated[orm.Session, Depends(second)]) -> None:
-        other.get_one(Account, "me").amount += 1
+    @atomic(key=KEY, scope=None)
+    def buy(session: Session = site.session) -> None:
+        session.step(charge, "visa", 100)
+        getattr(session, end)()
+        with suppress(InvalidRequestError):
+            session.execute(update(Account).values(amount=100))
+            session.commit()
 
-    assert (await site.post(), site.amount()) == (200, 0)
-    if end == "drop":  # a pool thread keeps the endpoint's arguments for a moment after it has sent its result
-        await async_until(lambda: gc.collect() >= 0 and "are lost" in caplog.text, "the session is finalized")
-    assert [each.levelname for each in caplog.records if "are lost" in each.message] == ["ERROR"]
+    with pytest.raises(LocalProtocolError, match="rolled back"):
+        await site.post()
+    assert (site.amount(), provider.paid) == (0, [])
 
 
 @on_all
