@@ -48,19 +48,24 @@ class Ledger:
             self._log.warning("the cluster could not be queried to confirm that steps should be undone: %s", str(error))
             return None
 
-    def get_wait_reason(self, txid: str) -> str:
-        """Return why this committed transaction's tasks must wait, or "". This method blocks."""
-        if not self._has_nodes:  # the task's row proves the commit, and no ledger will ever confirm more
+    def get_wait_reason(self, txid: str, branch: str | None = None) -> str:
+        """Return why this committed transaction's tasks must wait for ``branch``, or "". This method blocks.
+
+        Without ``branch``, they wait for all branches, because the transaction has services.
+        """
+        goal = f"to check the commit in {branch or 'its services'}"
+        if not self._has_nodes and branch is None:  # the task's row proves the commit, and no ledger can confirm more
             self._log.warning("a task of transaction %s runs without a check that its services have committed", txid)
             return ""
         if self.outstanding is None:
-            return "waits for a worker with credentials for the cluster, because its transaction has services"
+            return f"waits for a worker with credentials for the cluster, {goal}"
         if monotonic() >= self._ask_at:
             try:
-                if (names := self.outstanding(txid, _REQUEST_TIMEOUT_S)) is not None:
+                if (outstanding := self.outstanding(txid, _REQUEST_TIMEOUT_S)) is not None:
+                    names = [name for name in outstanding if branch in (None, name)]
                     return f"waits until its transaction is committed in {', '.join(names)}" if names else ""
             except (Unavailable, Overloaded):
                 self._ask_at = monotonic() + _REQUEST_TIMEOUT_S
             except RaftcoordError as error:
-                return f"cannot check that its services have committed: {error}"
-        return "waits for the cluster, to check that its services have committed"
+                return f"waits {goal}: {error}"
+        return f"waits for the cluster, {goal}"

@@ -9,10 +9,12 @@ import pytest
 
 import raftcoord
 from raftcoord import limits
+from raftcoord.api import operations
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.outbox.messages import read_backlog
 from raftcoord.steps import setup, worker
 from raftcoord.steps.functions import TASKS
+from raftcoord.steps.home import Home
 from raftcoord.steps.siblings import SiblingDatabases
 from tests.steps.provider import CardDeclined, Provider, async_confirm, confirm, fail_once
 from tests.steps.shop import EACH, Shop
@@ -122,6 +124,48 @@ def test_task_waits_for_the_commit_in_the_other_database(
     shop.orders.sql(f"COMMIT PREPARED '{order[0]}'")
     assert not is_early, "a worker that has listed the branches before must list them again"
     assert (shop.run_worker(), len(provider.mails)) == ([], 1)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_worker_without_a_url_waits_for_the_ledger(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit, lost = CommitProtocol._commit_one, []
+
+    async def lose_orders(self: CommitProtocol, branch: Any, reach: Any) -> bool:
+        if branch.gid.branch == "orders":
+            lost.append(branch.gid)
+            return False
+        return await commit(self, branch, reach)
+
+    shop.client = shop.new_client(home="stock")
+    monkeypatch.setattr(CommitProtocol, "_commit_one", lose_orders)
+    shop.client.run(lambda tx: (shop.spend(tx, "stock"), shop.spend(tx), tx.after_commit(confirm, 1)), timeout=60)
+    shop.store.tasks.update("1 = 1", f"at_ms = at_ms - {limits.OVERDUE_MS}")
+    shop.client = shop.new_client(resources={"stock": shop.stock.url})
+    try:
+        (job,) = shop.run_worker()
+        with closing(Home([shop.store.resource], has_nodes=False)) as home:
+            (without_nodes,) = worker.StepWorker(home).run_pending()
+    finally:
+        shop.orders.sql(f"COMMIT PREPARED '{lost[0]}'")
+    assert (provider.mails, job.failures) == ({}, 0)
+    assert "committed in orders" in str(job.last_error)
+    assert "has no URL" in str(without_nodes.last_error)
+    shop.client.ask(operations.COMPLETE, lost[0].txid, ["orders"], timeout=30)
+    until(lambda: shop.run_worker() == [], "the task")
+    assert len(provider.mails) == 1
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_worker_without_a_url_runs_task_of_one_phase_commit(shop: Shop, provider: Provider) -> None:
+    """The other database has only read, so the ledger has no decision, and must not record an abort."""
+    shop.client.run(lambda tx: tx.after_commit(confirm, 1), timeout=60)
+    shop.store.tasks.update("1 = 1", branches="stock")
+    (job,) = shop.store.tasks.select("1 = 1")
+    shop.client = shop.new_client(resources={"orders": shop.orders.url})
+    assert (shop.run_worker(), len(provider.mails)) == ([], 1)
+    assert shop.client.status(job.txid).state is raftcoord.State.UNDECIDED
 
 
 @SQLITE

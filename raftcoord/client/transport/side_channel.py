@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api.operations import ALIVE, RESOLVE, SHOW, A, Operation
+from raftcoord.api.operations import ALIVE, SHOW, A, Operation
 from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime, add_link
 from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.client.transport.link import Link
@@ -110,14 +110,14 @@ class SideChannel:
     def fetch_outstanding(self, txid: str, seconds: float) -> list[str] | None:
         """Return the branches that have not acknowledged the decision.
 
-        Return None if the transaction has committed but the node has not applied the decision yet. If the transaction
-        is undecided, abort it and return an empty list.
+        Return None if the transaction has committed but the node has not applied the decision yet. If the ledger has no
+        decision, return an empty list.
         """
         row = self.ask(SHOW, txid, seconds=seconds)
         if row is not None and row["state"] is not State.UNDECIDED:
             return list(row["outstanding"])
-        # Otherwise the decision is complete and forgotten, or it was in a ledger that is lost.
-        return None if self.ask(RESOLVE, txid, seconds=seconds).state is State.COMMITTED else []
+        # Otherwise one database has committed it alone, or the decision is forgotten or was in a ledger that is lost.
+        return None if self.fetch_state(txid, seconds) is State.COMMITTED else []
 
     def ask(self, operation: Operation[Any, A], *args: Any, seconds: float) -> A:
         """Send ``operation`` with failover, block for the response, and return it."""
