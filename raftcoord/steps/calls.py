@@ -24,8 +24,8 @@ from raftcoord.steps.functions import Step
 from raftcoord.steps.home_branch import Claim, HomeBranch
 from raftcoord.steps.interfaces import Coordinator
 from raftcoord.steps.jobs import format_error
-from raftcoord.steps.order import StepCall, StepOrder, is_held_undo, may_have_effect
-from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition
+from raftcoord.steps.order import StepCall, StepOrder, may_have_effect
+from raftcoord.steps.states import Job, JobState, Transition
 from raftcoord.steps.store import Store
 from raftcoord.steps.undo import KnownStep, Undoer, may_repeat
 from raftcoord.types import TxId
@@ -125,8 +125,7 @@ class StepCalls:
                 f"an earlier call of step {in_doubt.name} ({in_doubt.id}) is still in doubt, so it cannot be reused or "
                 "undone yet. Nothing was called. Try again later, or run `raftcoord job ls` to see the reason"
             )
-        order.last_number = max([order.last_number, *(each.number for each in found)])
-        order.earlier = {each.id: each for each in found if each.state in UNFINISHED or is_held_undo(each)}
+        order.set_earlier(found)
         request.open_steps.update(order.earlier)
         self._has_read = True
         self._check_can_commit()
@@ -149,7 +148,7 @@ class StepCalls:
                 if intent is None:
                     claim.mark_rolled_back()
                     continue
-                await self._undo_before_call(store, self._order.list_undos_before_repeat(intent))
+                await self._undo_before_call(store, self._order.list_undos_before_repeat(intent, call.step), call.step)
             if known is None:
                 self._request.known[intent.id] = KnownStep(call.step)
                 if intent.result is None:
@@ -236,26 +235,28 @@ class StepCalls:
 
     # -- undoing before a new call ------------------------------------------------------------------------------------
 
-    async def _undo_before_call(self, store: Store, jobs: list[Job], step: Step[..., Any] | None = None) -> None:
+    async def _undo_before_call(self, store: Store, jobs: list[Job], step: Step[..., Any]) -> None:
         """Undo ``jobs`` before a call of ``step``. Raise Unavailable if a required undo does not finish in time."""
         if not jobs:
             return
         await self._coordinator.limit_idle_time()  # the undos can precede the first claim
-        required = self._order.find_required(jobs, step)
+        is_required = self._order.find_required(jobs, step)
         for job in jobs:
             if job.state is JobState.OPEN:
                 await self._home.claim_for_undo(job.id)
             self._order.begin_undo(job)
         wait_s = self._coordinator.remaining_s() / 2
-        if not any(job.id in required and may_have_effect(job) for job in jobs):
+        if not any(map(is_required, jobs)):
             wait_s = min(wait_s / 2, limits.UNDO_ORDER_WAIT_MS / 1000)
         left: list[Job] = await self._home.call_outside_transaction(
-            self._undo_in_thread, store, [job.id for job in jobs], wait_s
+            self._undo_in_thread, store, [job.id for job in jobs], is_required, wait_s
         )
-        self._request.blocking_steps = required.intersection(job.id for job in left)
-        self._order.end_undos(jobs, left, required)
+        self._request.blocking_steps = {job.id for job in left if is_required(job)}
+        self._order.end_undos(jobs, left, is_required)
 
-    def _undo_in_thread(self, store: Store, ids: list[str], wait_s: float) -> list[Job]:
+    def _undo_in_thread(
+        self, store: Store, ids: list[str], is_required: Callable[[Job], bool], wait_s: float
+    ) -> list[Job]:
         """Undo steps in a background thread. Return those that may still be in effect after ``wait_s``."""
         request, around, until = self._request, self._operations.around_thread, monotonic() + wait_s
         # A key can expire before a worker has noted the commit of its steps.
@@ -275,7 +276,7 @@ class StepCalls:
             user_code.start_in_thread(undo).result(max(0.0, until - monotonic()))
         while True:
             left = [job for job in store.steps.list_unfinished(request.id) if job.id in chosen and may_have_effect(job)]
-            if monotonic() >= until or not any(job.is_leased(store.now_ms()) for job in left):
+            if monotonic() >= until or not any(is_required(job) and job.is_leased(store.now_ms()) for job in left):
                 return left
             Event().wait(_POLL_INTERVAL_S)  # a worker holds the lease
 

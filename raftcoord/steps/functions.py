@@ -388,8 +388,8 @@ def step(
             can retry the step or its undo.
         refused: The exceptions that mean that the call had no effect, such as a declined card. They propagate to the
             caller unchanged.
-        strict_order: If true, this step is never undone out of order. Its undo and the other undos of the request wait
-            for each other indefinitely, instead of for a few seconds.
+        strict_order: Whether this step depends on the request's other steps, or they on it. Its calls and undos then
+            keep their order with theirs, even while an undo fails. Calls of the same step always keep their order.
         former_names: Earlier names, such as "notify" or "billing.notify". This function runs their pending jobs.
     """
 

@@ -3,26 +3,23 @@
 An earlier attempt's step is reused if it has the same function and arguments, and this attempt has reused the steps
 that it followed. Before the first new call, all other steps of earlier attempts are undone. Otherwise an old "revoke"
 could arrive after the new "grant". For the same reason, a step that this transaction has rolled back is undone before
-its function is called again.
+its function is called again. If that undo fails, the new call is not made.
 
 calls.py applies these decisions in the home database, and django/rehearsal.py in memory.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any, Final, NamedTuple, Protocol, Self
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple, Protocol, Self
 
 from raftcoord import limits
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.steps import context
 from raftcoord.steps.functions import STEPS, Step, dump_step_arguments, is_strict
 from raftcoord.steps.origin import ANY_ORIGIN
-from raftcoord.steps.states import Job, JobState
+from raftcoord.steps.states import UNFINISHED, Job, JobState
 from raftcoord.steps.undo import KnownStep
-
-_log: Final = logging.getLogger("raftcoord.steps")
 
 
 class StepCall(NamedTuple):
@@ -73,6 +70,8 @@ class StepOrder:
         """The unfinished steps of earlier attempts that were neither reused nor undone, oldest first."""
         self.own: dict[str, Job] = {}
         """The steps that this transaction has called or reused, and has not undone."""
+        self._unfinished_undos: dict[str, Job] = {}
+        """The calls whose undo has failed or is held, and that prevent only new calls of the same step."""
 
     def count_call(self) -> None:
         """Raise LocalProtocolError if the transaction has too many steps."""
@@ -111,42 +110,67 @@ class StepOrder:
         claims, open_steps = self._claims, self._open_steps
         return [each for each in self.own.values() if claims[each.id].is_rolled_back and each.id in open_steps]
 
-    def list_undos_before_repeat(self, intent: Job) -> list[Job]:
-        """Return the steps to undo before ``intent`` is reused.
+    def set_earlier(self, jobs: list[Job]) -> None:
+        """Record the pending steps of earlier attempts."""
+        self.last_number = max([self.last_number, *(each.number for each in jobs)])
+        self.earlier = {each.id: each for each in jobs if each.state in UNFINISHED or _blocks_every_step(each)}
+        self._unfinished_undos = {each.id: each for each in jobs if each.id not in self.earlier and each.needs_operator}
+
+    def list_undos_before_repeat(self, intent: Job, step: Step[..., Any]) -> list[Job]:
+        """Return the steps to undo before ``intent``, a call of ``step``, is reused.
 
         If it has no result, its function is called again, and that may be the first call that has an effect.
         """
-        return [each for each in self.earlier.values() if intent.result is None and each.came_after(intent)]
+        if intent.result is not None:
+            return []
+        later = [each for each in self.earlier.values() if each.came_after(intent)]
+        return [*self._list_unfinished_undos(step), *later]
 
     def may_supersede(self, step: Step[..., Any]) -> bool:
         """Return whether ``list_undos_before_call`` depends on which of this transaction's steps are rolled back."""
         return step._is_strict or any(self._must_precede(each, step) for each in self.own.values())
 
     def list_undos_before_call(self, step: Step[..., Any]) -> list[Job]:
-        """Return the steps to undo before a new call of ``step``, oldest first.
+        """Return the steps to undo before a new call of ``step``.
 
-        These are the steps of earlier attempts, and the rolled-back steps from the first that must precede the call.
+        These are its calls whose undo has failed, the steps of earlier attempts, and the rolled-back steps from the
+        first that must precede the call.
         """
         rolled_back = self._list_rolled_back()
         numbers = [each.number for each in rolled_back if self._must_precede(each, step)]
-        return [*self.earlier.values(), *(each for each in rolled_back if numbers and each.number >= min(numbers))]
+        superseded = [each for each in rolled_back if numbers and each.number >= min(numbers)]
+        return [*self._list_unfinished_undos(step), *self.earlier.values(), *superseded]
 
     def _must_precede(self, job: Job, step: Step[..., Any]) -> bool:
-        return step._is_strict or job.name == step.name or self._known[job.id].step._is_strict
+        return step._is_strict or _is_call_of(job, step) or self._known[job.id].step._is_strict
 
-    def find_required(self, jobs: list[Job], step: Step[..., Any] | None) -> set[str]:
-        """Return the ids of the ``jobs`` whose undo must succeed before ``step`` is called."""
-        known, needs_all = self._known, step is not None and step._is_strict
-        return {job.id for job in jobs if job.id in self.earlier or needs_all or known[job.id].step._is_strict}
+    def _list_unfinished_undos(self, step: Step[..., Any]) -> list[Job]:
+        return [each for each in self._unfinished_undos.values() if _is_call_of(each, step)]
+
+    def find_required(self, jobs: list[Job], step: Step[..., Any]) -> Callable[[Job], bool]:
+        """Return a function that tells whether one of ``jobs``, in its latest state, prevents a call of ``step``."""
+        awaited = {job.id for job in jobs if job.id in self.earlier or step._is_strict}
+
+        def is_required(job: Job) -> bool:
+            if not may_have_effect(job):
+                return False
+            if _is_call_of(job, step) or is_strict(job.source):
+                return True
+            # Such an undo may never succeed, and it does not concern this step.
+            return job.id in awaited and not job.has_only_failed and not job.needs_operator
+
+        return is_required
 
     def begin_undo(self, job: Job) -> None:
         """Exclude ``job`` from reuse. Until ``end_undos`` removes it, every new call must wait for its undo."""
         self.own.pop(job.id, None)
+        self._unfinished_undos.pop(job.id, None)
         self.earlier[job.id] = job._replace(state=JobState.UNDOING)
 
-    def end_undos(self, jobs: list[Job], left: list[Job], required: set[str]) -> None:
-        """Raise Unavailable if a ``required`` job is among those ``left`` in effect after the undo of ``jobs``."""
-        blocking = {job.id: job for job in left if job.id in required}
+    def end_undos(self, jobs: list[Job], left: list[Job], is_required: Callable[[Job], bool]) -> None:
+        """Raise Unavailable if a required job is among those ``left`` in effect after the undo of ``jobs``."""
+        blocking = {job.id: job for job in left if is_required(job)}
+        self._unfinished_undos.update({job.id: self.earlier[job.id] for job in left if job.id not in blocking})
         for job in jobs:
             if job.id not in blocking:
                 del self.earlier[job.id]
@@ -155,17 +179,15 @@ class StepOrder:
                 f"the next step was not called, because an earlier call of step {job.name} ({job.id}) must be undone "
                 "first. Try again later, or check the undo with `raftcoord job ls`"
             )
-        for job in left:
-            _log.warning(
-                "step %s (%s) was rolled back, but its undo may not run until after the next step. If the undo and "
-                "the next step change the same object, use @step(strict_order=True)",
-                job.name,
-                job.id,
-            )
 
 
-def is_held_undo(job: Job) -> bool:
-    """Return whether ``job`` is an undo that is on hold, but must run before a new step call starts.
+def _is_call_of(job: Job, step: Step[..., Any]) -> bool:
+    """Return whether ``job`` is a call of ``step``, possibly under a former name."""
+    return job.name == step.name or STEPS.find(job.name, job.source) is step
+
+
+def _blocks_every_step(job: Job) -> bool:
+    """Return whether ``job`` is an undo that is on hold, but must run before any new call starts.
 
     This applies to a paused undo, and to the undo of a ``strict_order`` step that is waiting for an operator.
     """
@@ -173,6 +195,5 @@ def is_held_undo(job: Job) -> bool:
 
 
 def may_have_effect(job: Job) -> bool:
-    """Return whether the step of ``job`` may still be in effect, so that a new call should wait for its undo."""
-    is_owed = job.state in (JobState.OPEN, JobState.UNDOING) or is_held_undo(job)
-    return is_owed and (is_strict(job.source) or not job.has_only_failed)
+    """Return whether the step of ``job`` may still be in effect. It is not if its lookup has found no call."""
+    return job.state in (JobState.OPEN, JobState.UNDOING) or job.is_paused or job.needs_operator

@@ -1,7 +1,7 @@
 """Undoes a request's uncommitted steps, in the application or in a worker.
 
 Undos are first attempted from the newest step to the oldest. If an undo fails or hangs, earlier steps wait for it for a
-few seconds, or indefinitely if either step has ``strict_order``.
+few seconds, or indefinitely if both are calls of the same step, or if either step has ``strict_order``.
 
 An undo needs the step's result. If that is unknown, raftcoord calls the step's lookup, or else repeats the step:
 
@@ -175,7 +175,8 @@ class Undoer:
         ):
             return  # a transaction may still commit them all
         now_ms, pause_ms = self._store.now_ms(), limits.JOB_RETRY_MS_MIN
-        if has_deferred_blocker or (failing is not None and has_strict_order(self._known, job, *blockers)):
+        is_strict_wait = failing is not None and any(has_strict_order(self._known, each, job) for each in blockers)
+        if has_deferred_blocker or is_strict_wait:
             pause_ms = min(max(pause_ms, (now_ms - job.at_ms) // 10), limits.JOB_LEASE_MS)
         reason = None if failing is None else f"waits for the undo of step {failing.name} ({failing.id})"
         self._steps.apply(
@@ -350,9 +351,11 @@ class Undoer:
         self._steps.apply(Transition.FIND_NOTHING, row, due_ms=min(asked_ms + pause_ms, last_ms))
 
 
-def has_strict_order(known: Mapping[str, KnownStep], *jobs: Job) -> bool:
-    """Return whether the undos of these jobs must wait for each other indefinitely."""
-    for job in jobs:
+def has_strict_order(known: Mapping[str, KnownStep], later: Job, earlier: Job) -> bool:
+    """Return whether the undo of ``earlier`` must wait indefinitely for that of ``later``."""
+    if later.name == earlier.name and later.came_after(earlier):  # concurrent calls have no order
+        return True
+    for job in (later, earlier):
         step = known[job.id].step if job.id in known else STEPS.find(job.name, job.source)
         if is_strict(job.source) if step is None else step._is_strict:
             return True

@@ -93,14 +93,31 @@ def test_new_call_waits_until_the_old_one_is_undone(shop: Shop, provider: Provid
 
 
 @SQLITE
-def test_held_undo_blocks_strict_step(shop: Shop) -> None:
-    grant = raftcoord.step(name="grant-with-refused-undo", strict_order=True)(grant_access.function)
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_held_undo_blocks_its_step_until_it_is_given_up(shop: Shop, provider: Provider, is_strict: bool) -> None:
+    grant = raftcoord.step(name="grant-with-refused-undo", strict_order=is_strict)(grant_access.function)
     grant.undo(lambda key, what: throw(raftcoord.Refused("the account is locked")))
     with pytest.raises(KeyError):
         shop.client.run(lambda tx: (tx.step(grant, "a"), throw(KeyError)), key="k", timeout=60)
     with pytest.raises(Unavailable, match="must be undone first"):
-        shop.client.run(lambda tx: tx.step(grant, "a"), key="k", attempts=1, timeout=60)
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(grant, "a")), key="k", attempts=1, timeout=60)
     assert (events, shop.problems()) == (["+a"], [(grant.name, "held")])
+    assert len(provider.refunded) == (0 if is_strict else 1), "only strict_order blocks other steps"
+    shop.store.steps.update("state = 'held'", state="given-up")
+    shop.client.run(lambda tx: tx.step(grant, "a"), key="k", attempts=1, timeout=60)
+    assert events == ["+a", "+a"]
+
+
+@SQLITE
+def test_failed_undo_of_rolled_back_step_blocks_only_that_step(shop: Shop, provider: Provider) -> None:
+    provider.hooks["refund"] = lambda: throw(OSError("503"))
+    with shop.client.transaction(timeout=60) as tx:
+        with suppress(KeyError), tx.savepoint():
+            tx.step(charge, "visa", 1), throw(KeyError)
+        tx.step(grant_access, "a")
+        with pytest.raises(Unavailable, match="must be undone first"):
+            tx.step(charge, "visa", 2)
+    assert (events, provider.paid) == (["+a"], [1])
 
 
 @SQLITE
@@ -113,7 +130,7 @@ def test_undo_failing_in_background_runs_in_caller_between_attempts(shop: Shop, 
 
 
 @SQLITE
-def test_always_failing_step_does_not_block_retry(shop: Shop, provider: Provider) -> None:
+def test_always_failing_step_blocks_only_its_own_retry(shop: Shop, provider: Provider) -> None:
     def work(tx: Attempt, what: str) -> None:
         tx.step(grant_access, what)
         tx.step(charge, "visa", 500)
@@ -121,8 +138,11 @@ def test_always_failing_step_does_not_block_retry(shop: Shop, provider: Provider
     provider.hooks["charge"] = lambda: provider.calls[-1] != provider.calls[0] or throw(OSError("a stored 500"))
     with pytest.raises(OSError, match="500"):
         shop.client.run(lambda tx: work(tx, "a"), key="k")
-    shop.client.run(lambda tx: work(tx, "b"), key="k", attempts=1, timeout=60)
-    assert (events, provider.paid, shop.problems()) == (["+a", "-a", "+b"], [500], [("test-charge", "undoing")])
+    with pytest.raises(Unavailable, match="must be undone first"):
+        shop.client.run(lambda tx: work(tx, "b"), key="k", attempts=1, timeout=60)
+    assert (events[:3], provider.paid) == (["+a", "-a", "+b"], [])
+    shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500), key="k", attempts=1, timeout=60)
+    assert (provider.paid, shop.problems()) == ([500], [("test-charge", "undoing")])
 
 
 @SQLITE
@@ -132,7 +152,10 @@ def test_failed_http_retry_gets_new_provider_key(shop: Shop, provider: Provider)
         for _ in range(3):
             with suppress(Unavailable):
                 session._run(
-                    lambda: (session.step(grant_access, "a"), session.step(charge, "visa", 5)), 1, KeyOptions("k"), None
+                    lambda: (session.step(grant_access, "a"), session.step(charge_with_lookup, "visa", 5)),
+                    1,
+                    KeyOptions("k"),
+                    None,
                 )
     assert (events, provider.paid) == (["+a"], [5])
 
@@ -142,8 +165,9 @@ def test_retry_does_not_reuse_expired_provider_key(shop: Shop, provider: Provide
     fail_once(provider.after, "charge", Crash())
     crash_after(shop, lambda tx: tx.step(charge, "visa", 500))
     shop.store.steps.update("1 = 1", at_ms=0)
-    shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", timeout=60)
-    assert (len(provider.calls), len(set(provider.calls)), shop.problems()) == (2, 2, [("test-charge", "held")])
+    with pytest.raises(Unavailable, match="must be undone first"):
+        shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", attempts=1, timeout=60)
+    assert (len(provider.calls), shop.problems()) == (1, [("test-charge", "held")])
 
 
 @EACH

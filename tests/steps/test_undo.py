@@ -88,7 +88,9 @@ def test_declared_refusal_propagates_without_undo(shop: Shop, provider: Provider
 def test_refused_undo_is_held_without_blocking_others(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "refund", Refused("already cancelled"))
     with pytest.raises(KeyError):
-        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), throw(KeyError)))
+        shop.client.run(
+            lambda tx: (tx.step(charge_with_lookup, "visa", 1), tx.step(charge, "visa", 2), throw(KeyError))
+        )
     assert provider.paid == [2]
     shop.pass_time(30 * 24 * HOUR_S)
     shop.store.delete_expired()
@@ -212,9 +214,9 @@ def test_operator_retry_skips_lookup_backoff(shop: Shop, provider: Provider) -> 
     assert shop.steps()[0].settled_ms < shop.store.now_ms() + 2 * HOUR_S * 1000
 
 
-def crash_after_two_charges(shop: Shop) -> None:
+def crash_after_two_charges(shop: Shop, first: Any = charge_with_lookup) -> None:
     with pytest.raises(Crash):
-        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), throw(Crash)), timeout=60)
+        shop.client.run(lambda tx: (tx.step(first, "visa", 1), tx.step(charge, "visa", 2), throw(Crash)), timeout=60)
 
 
 @SQLITE
@@ -225,6 +227,19 @@ def test_refund_does_not_wait_for_retry_of_later_undo(shop: Shop, provider: Prov
     shop.store.steps.update("number = 2", due_ms=shop.store.now_ms() + HOUR_S * 1000)
     shop.pass_time(limits.UNDO_ORDER_WAIT_MS / 1000 + 1)
     assert provider.paid == [2]
+
+
+@SQLITE
+def test_undos_of_one_step_keep_their_order(shop: Shop, provider: Provider) -> None:
+    crash_after_two_charges(shop, first=charge)
+    fail_once(provider.hooks, "refund", OSError("503"))
+    shop.pass_time(HOUR_S)
+    shop.store.steps.update("number = 2", due_ms=shop.store.now_ms() + HOUR_S * 1000)
+    shop.pass_time(600)
+    assert provider.paid == [1, 2]
+    assert "waits for the undo of step test-charge" in str(shop.steps()[0].last_error)
+    shop.pass_time(HOUR_S)
+    assert provider.refunded == ["charge-2", "charge-1"]
 
 
 @SQLITE

@@ -59,6 +59,10 @@ EXAMPLES = [
     requests("client-run", [rolled_back(Step("grant"), Step("grant", 2)), Step("grant", 2)]),
     requests("django-decorator-testcase", [rolled_back(Step("grant"), Step("grant", 2)), Step("grant", 2)]),
     requests("django-decorator-testcase", [rolled_back(Step("strict"), Step()), Step("strict"), Raise()]),
+    requests("client-run", [rolled_back(Step("grant", undo=("down",))), Step("grant", 2)]),
+    requests("client-run", [Try([Step("grant", call=("lost", "down"))]), Step("grant", 2)]),
+    requests("client-run", [Step("grant", call=("lost", *["down"] * 3))], [Step(), Step("grant", 2)]),
+    requests("client-run", [Step("grant"), Step("grant", 2, undo=("down",) * 3), Raise()]),
     # Undos, tasks and hooks after the end
     requests("flask-view", [Step(), CRASH], [Step(), Task(), Write("second")], [Step()]),
     requests("django-block", [Step("recorded"), Raise()]),

@@ -34,6 +34,11 @@ if TYPE_CHECKING:
     from tests.steps.generated.world import Play
 
 
+def is_ordered(step: str, other: str) -> bool:
+    """Whether calls of these steps keep their order even while an undo fails."""
+    return step == other or "strict" in (step, other)
+
+
 class Audit:
     """``jobs``: the unfinished ones. ``ended_at``: the provider's time from which workers have run regularly."""
 
@@ -146,7 +151,7 @@ class Audit:
 
     def waits_in_strict_order(self, job: JobRow) -> bool:
         others = [each for each in self.jobs.values() if each != job and (each.key, each.scope) == (job.key, job.scope)]
-        return any(each.at_ms >= job.at_ms and "strict" in (job.name, each.name) for each in others)
+        return any(each.at_ms >= job.at_ms and is_ordered(job.name, each.name) for each in others)
 
     def response(self, run: Run) -> Iterator[str]:
         if isinstance(run.outcome, int):
@@ -179,8 +184,7 @@ class Audit:
     def progress(self, run: Run) -> Iterator[str]:
         errors: list[object] = [error for attempt in run.attempts for error in attempt.errors]
         steps = self.steps_of(run.customer)
-        is_strict = any(step.function == "strict" for step in steps)
-        waits_for_undo = run.meets_undo or any(self.undo_can_fail(step) or (is_strict and step.call) for step in steps)
+        waits_for_undo = run.meets_undo or any(self.undo_can_fail(step) or step.call for step in steps)
         if waits_for_undo and errors and isinstance(errors[0], Unavailable):
             return
         status = run.outcome.args[0] if isinstance(run.outcome, ErrorStatus) else None
@@ -206,20 +210,15 @@ class Audit:
             if not set(first.after) <= set(own):
                 yield f"a retry reuses a step without the steps before it: effect {work.value}"
             for earlier in set(work.after) & set(first.after):
-                is_strict = "strict" in (effects[earlier].call.account, work.statement.function)
+                is_strict = is_ordered(effects[earlier].call.account, work.statement.function)
                 if (is_smooth or is_strict) and self.undone_at(earlier) < self.undone_at(work.value) < float("inf"):
                     yield f"undos are not in reverse order: effects {earlier} and {work.value}"
         for work in attempt.kept(Step) if attempt in self.committed else ():
             for old in self.provider.booked("step", attempt.run.customer):
                 if (old.call.account, work.statement.function) != ("grant", "grant"):
                     continue
-                must_wait = is_smooth or (old.id in self.received and not self.are_in_one_attempt(old.id, work.value))
-                if must_wait and old.id < work.value < self.undone_at(old.id) < float("inf"):
+                if old.id < work.value < self.undone_at(old.id) < float("inf"):
                     yield f"an old undo revokes a committed grant: effects {old.id} and {work.value}"
-
-    def are_in_one_attempt(self, *ids: int) -> bool:
-        calls = {self.provider.effects[each].call for each in ids}
-        return any(calls <= {work.call for work in attempt.work} for attempt in self.play.attempts)
 
     def undone_at(self, effect: int) -> float:
         return min((undo.id for undo in self.provider.booked("undo", effect)), default=float("inf"))

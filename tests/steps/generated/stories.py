@@ -318,7 +318,7 @@ class Author:
         if self.is_async and self.one_in(20):
             return replace(step, is_awaited=False)
         if not self.has_worker:  # a TestCase tries each undo once, and cannot list those that wait in strict order
-            return replace(step, call=self.faults(SIMPLE_FAULTS + (("400",),) * ("strict" not in self.functions)))
+            return replace(step, call=self.faults(SIMPLE_FAULTS))
         lag = self.pick(0, HOUR) if "searchable" in step.function else 0
         return replace(step, call=self.faults(FAULTS), undo=self.faults(FAULTS), lag=lag)
 
