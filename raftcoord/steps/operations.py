@@ -89,12 +89,13 @@ def _compute_variant(function: Any) -> str:
 
     The result is "" if the name is enough.
     """
-    is_lambda = type(function) is FunctionType and function.__name__ == "<lambda>"
+    inner = inspect.unwrap(function)  # a global variable holds the decorator's wrapper
+    is_lambda = type(inner) is FunctionType and inner.__name__ == "<lambda>"
     if not is_lambda and "<locals>" not in function.__qualname__:
         return ""
-    symbols = find_wrapped_function_names(inspect.unwrap(function))
+    symbols = find_wrapped_function_names(inner)
     if is_lambda:
-        code = function.__code__
+        code = inner.__code__
         texts = [repr(each) for each in code.co_consts if isinstance(each, str)]
         used = (*code.co_names, *code.co_freevars, *texts)
         symbols |= {hashlib.sha256(each.encode()).hexdigest()[:8] for each in used}  # a constant can be a secret

@@ -46,7 +46,7 @@ async def open_runner(
 
     async def run(work: Any, **options: Any) -> Any:
         async with sessions() as session:
-            return await session.run(work, **options)
+            return await session.run(work, operation="buy" if "key" in options else None, **options)
 
     engine = attach(plain_engine_of(getattr(shop, name), is_async=True, poolclass=AsyncAdaptedQueuePool), name)
     if connects_late:

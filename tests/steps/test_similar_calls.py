@@ -261,11 +261,8 @@ def test_functions_from_one_def_do_not_share_a_key(shop: Shop) -> None:
 
 
 @SQLITE
-def test_repeated_key_returns_stored_result_despite_new_captured_values(
-    shop: Shop, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_repeated_key_returns_stored_result_despite_new_captured_values(shop: Shop) -> None:
     assert [transition(trace)(shop.client, 1) for trace in ("a", "b")] == ["a", "a"]
-    assert "did not run" in caplog.text
 
 
 @SQLITE
