@@ -7,13 +7,18 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import sqlalchemy
+from sqlalchemy import orm
 
+from raftcoord import LocalProtocolError, testing
+from raftcoord.integrations.sqlalchemy import JoinTicket, Session, attach
 from tests.databases.banks import PostgreSqlBank
-from tests.differential.generated_views import GUIDE_LOCKS, OTHER_LOCKS, Site, View, generate
+from tests.differential.generated_views import GUIDE_LOCKS, LOGINS, OTHER_LOCKS, Base, Card, Site, User, View, generate
 
 RARE = [
     View(0, "default", "filtered nested and_", "nothing", ["delete card", "commit", "read"], 0),
@@ -56,3 +61,29 @@ def test_decorated_view_equals_plain_view_or_is_refused(postgresql: Any, count: 
                     wrong.append(f"{view}: {result}")
             print(f"SQLAlchemy {sqlalchemy.__version__}, {title}: {dict(results)}")
     assert not wrong, "\n".join(wrong)
+
+
+def test_joined_view_in_sqlite_keeps_the_logins_filter_or_is_refused(tmp_path: Path) -> None:
+    """Outside PostgreSQL, joining restarts the login's transaction."""
+    url = f"sqlite:///{tmp_path}/users.db"
+    engine = attach(sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool), "users")
+    Base.metadata.create_all(engine)
+    with orm.Session(engine) as setup, setup.begin():
+        setup.add(User(cards=[Card(cents=100), Card(cents=-1)]))
+
+    def serve(login: str, headers: dict[str, str]) -> SimpleNamespace:
+        ticket = JoinTicket(headers)
+        with Session(engine, client=client, timeout=60) as session:
+            user = session.scalars(LOGINS[login]).unique().one()
+            cents = session.run_joined(lambda _: [each.cents for each in user.cards], ticket)
+        return ticket.add_receipt(SimpleNamespace(status_code=200, headers={}, cents=cents))
+
+    def post(login: str) -> Any:
+        with client.transaction(timeout=60, wait="completed") as tx:
+            return tx.http("users", serve, login).cents
+
+    with testing.cluster(resources={"users": url}) as cluster:
+        client = cluster.client()
+        assert post("criteria") == post("and_ for later loads") == [100]
+        with pytest.raises(LocalProtocolError, match=r"User\.cards.*with_loader_criteria"):
+            post("filtered by text")
