@@ -1,4 +1,4 @@
-"""The code of docs/guides/flash-sale.md, with concurrent buyers and kill -9. flash_sale.py has the checks."""
+"""The code of flash-sale.md and its examples, with concurrent buyers and kill -9. flash_sale.py has the checks."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ import pytest
 
 from tests.django.example import entry
 from tests.support.pages import block
-from tests.support.paths import program_environment
+from tests.support.paths import ROOT, program_environment
 
+HOLDS = ROOT / "docs" / "examples" / "flash_sale"
 PAIRWISE = {
     ("units", "django", "postgresql"),
     ("units", "sqlalchemy", "mysql"),
@@ -69,7 +70,8 @@ def test_each_unit_is_sold_and_paid_once(
         request.getfixturevalue("client")  # waits for a leader
         cluster = f"raftcoord://{request.getfixturevalue('config').nodes[0].client}"
     databases = {"default": entry(server, name) | {"ATOMIC_REQUESTS": True}}
-    alias = block("python django alias for holds") if recipe == "holds" else ""
+    alias = (HOLDS / "django_settings.py").read_text() if recipe == "holds" else ""
+    models = (HOLDS / f"{framework}_holds.py").read_text() if recipe == "holds" else block(f"python {framework} units")
     engine_url = url.replace(":", "+pymysql:" if database == "mysql" else "+psycopg:", 1)
     (tmp_path / "shop").mkdir()
     for path, code in {
@@ -77,7 +79,7 @@ def test_each_unit_is_sold_and_paid_once(
         "databases.py": f"DATABASES = {databases!r}\n{alias}",
         "db.py": f"from sqlalchemy.orm import declarative_base\nBase, URL = declarative_base(), {engine_url!r}",
         "shop/__init__.py": "",
-        "shop/models.py": block(f"python {framework} {recipe}") + ORDER[framework],
+        "shop/models.py": models + ORDER[framework],
         "shop/views.py": block("python django sale"),
     }.items():
         (tmp_path / path).write_text(code)
