@@ -20,7 +20,7 @@ from raftcoord.client.txn.retry import BACKOFF_S_MIN
 from raftcoord.errors import LocalProtocolError, RequestInProgress
 from raftcoord.steps.request import DUPLICATE_WAIT_S, KeyOptions, Request
 
-_ERROR_STATUSES: Final = range(400, 1000)
+ERROR_STATUSES: Final = range(400, 1000)
 _FIRST_SERVER_ERROR: Final = 500
 
 _log: Final = logging.getLogger("raftcoord.http")
@@ -112,7 +112,7 @@ class Exchange(ABC):
 
     def should_roll_back(self, status: int) -> bool:
         statuses = self._rules.rollback_statuses
-        return not self._is_plain and status in _ERROR_STATUSES if statuses is None else status in statuses
+        return not self._is_plain and status in ERROR_STATUSES if statuses is None else status in statuses
 
     def respond(self, *, form_timeout_s: float | None = None) -> Any:
         """Return the view's response, the response stored for the key, or an error response.

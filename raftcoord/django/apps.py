@@ -52,6 +52,7 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         request_started.connect(servers.stop_worker_with_uvicorn)  # an application can import uvicorn after the project
         request_started.connect(runtime.start_worker_soon)
         request_started.connect(handover.watch_requests)
+        handover.enclose_views()
         rendering.skip_repeated_hooks()
         joins.add_receipts_to_errors()
         job_context("django.language", _active_language, translation.override, required=False)

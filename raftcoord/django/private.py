@@ -70,6 +70,17 @@ def set_non_atomic_aliases(view: Any, aliases: set[str]) -> None:
     view._non_atomic_requests = aliases
 
 
+def wrap_inside_request_transactions(wrap: Callable[[Any], Any]) -> None:
+    """Patch Django to apply ``wrap`` to each view, before it adds the transactions of ATOMIC_REQUESTS."""
+    original = BaseHandler.make_view_atomic
+
+    @functools.wraps(original)
+    def make_view_atomic(handler: Any, view: Any) -> Any:
+        return original(handler, wrap(view))
+
+    BaseHandler.make_view_atomic = make_view_atomic
+
+
 def intercept_template_hooks(wrap: Callable[[Any], Any], before_view: Callable[[Any, list[Any]], None]) -> None:
     """Patch Django to apply ``wrap`` to each middleware's ``process_template_response`` hook.
 
@@ -199,7 +210,9 @@ def check_django() -> None:
     require_names("Django", transaction.non_atomic_requests(lambda: None), "_non_atomic_requests")
     require_names("Django", transaction, "mark_for_rollback_on_error")
     require_names("Django", backend_utils, "debug_transaction")
-    require_names("Django", BaseHandler, "_template_response_middleware resolve_request get_response_async")
+    require_names(
+        "Django", BaseHandler, "_template_response_middleware make_view_atomic resolve_request get_response_async"
+    )
     require_names("Django", timezone, "_active")
 
 

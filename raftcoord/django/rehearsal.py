@@ -161,6 +161,9 @@ class _Steps:
         step.look_for_writes()
         return result
 
+    def would_keep_any(self) -> bool:
+        return any(each.is_received and not each.is_rolled_back for each in self._claims.values())
+
     def list_rolled_back(self) -> list[Job]:
         return [
             each
@@ -308,6 +311,11 @@ class Rehearsal:
         if failure := self._rollback_only.failure():
             raise failure.error
         return cast("_T", self._steps.run(call))
+
+    @property
+    def would_keep_steps(self) -> bool:
+        """See Integration.would_keep_steps."""
+        return self._steps.would_keep_any()
 
     def aborted(self, reason: str, branch: str | None = None) -> Aborted:
         """See Transaction.aborted."""

@@ -931,9 +931,22 @@ def decorator_writes_before_failed_view(run: Run) -> None:
     run.see(authors.count())
 
 
-@on_postgresql
+@program
 def decorator_fails_after_view(run: Run) -> None:
-    run.request(run.mark, lambda view: [add("cy"), view(), throw()])
+    run.request(lambda: [run.mark(), add("di")], lambda view: [add("cy"), view(), throw()])
+    run.see(authors.count())
+
+
+@program
+def decorator_catches_error_of_view(run: Run) -> None:
+    def decorator(view: Callable[[], object]) -> None:
+        add("cy")
+        run.mark()
+        with run.catch():
+            view()
+        add("ed")
+
+    run.request(lambda: [add("di"), throw()], decorator)
     run.see(authors.count())
 
 

@@ -40,8 +40,6 @@ LISTED: dict[str, str] = {
     "set_session_isolation_in_block": "SET SESSION TRANSACTION",
     "snapshot_begins_with_first_query": "An early snapshot",
     "serialization_failure_before_mark": "An earlier serialization failure",
-    "decorator_writes_before_failed_view": "Django: decorators above atomic",
-    "decorator_fails_after_view": "Django: decorators above atomic",
     "writer_during_reading_block": "SQLite: the write lock",
     "schema_change": "SQLite: unsupported features",
     "cursor_from_before_block": "Django: SQLite cursors outside their block",
@@ -79,8 +77,6 @@ def listed_difference(name: str, kind: str, extra: str, host: dict[str, Any]) ->
             return {"seen": ["[1, None]"]}
         case "serialization_failure_before_mark", _, "step" | "task" | "message":
             return {"seen": [each for each in seen if each != "after"]}
-        case "decorator_fails_after_view" | "decorator_writes_before_failed_view", _, _:
-            return {"seen": [*seen[:-1], "3"], "data": [[*_UNCHANGED, [3, "cy", 0]], *host["data"][1:]]}
         case "writer_during_reading_block", _, _:
             return {"seen": ["OperationalError", *seen]}
         case "schema_change", "sqlite", _:

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from io import BytesIO
 from types import SimpleNamespace
 from typing import Any
+from uuid import NAMESPACE_URL, uuid5
 
 import django
 from django.conf import settings
@@ -56,7 +57,7 @@ def send_each_kind(key: str) -> list[tuple[int, bool]]:
                 factory.put("/", "b=1&a=2", "application/x-www-form-urlencoded"),
                 factory.post("/", "a,b", "text/csv", headers={"Content-Disposition": "attachment; filename=a"}),
             ):
-                request.META["HTTP_IDEMPOTENCY_KEY"] = f"{key}{len(found)}"
+                request.META["HTTP_IDEMPOTENCY_KEY"] = str(uuid5(NAMESPACE_URL, f"{key}{len(found)}"))
                 request.user, request._dont_enforce_csrf_checks = user, True
                 response = placed(request)
                 found.append((response.status_code, response.has_header("Idempotent-Replayed")))

@@ -46,7 +46,10 @@ def required_attributes() -> dict[str, tuple[Any, str]]:
         "django.db.transaction": (transaction, "mark_for_rollback_on_error"),
         "Django's SQLiteCursorWrapper": (SQLiteCursorWrapper, "convert_query"),
         "Django's exempt view": (transaction.non_atomic_requests(lambda: None), "_non_atomic_requests"),
-        "Django's BaseHandler": (BaseHandler, "_template_response_middleware load_middleware resolve_request"),
+        "Django's BaseHandler": (
+            BaseHandler,
+            "_template_response_middleware load_middleware make_view_atomic resolve_request",
+        ),
         "Django's HttpRequest": (request, "_body _files _read_started _stream"),
         "django.test.utils": (utils, "_TestState"),
         "Django's _TestState": (getattr(utils, "_TestState", None), "saved_data"),

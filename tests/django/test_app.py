@@ -57,9 +57,10 @@ def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.Fixture
         databases = {alias: entry(server, f"shop_{secrets.token_hex(4)}") for alias in ("default", "stock")}
         shop.append("settings", f"import pymysql\npymysql.install_as_MySQLdb()\nDATABASES = {databases!r}")
     shutil.copy(Path(__file__).with_name("suite.py"), shop.path / "test_suite.py")
-    for name in ("adoption", "private", "services", "tasks"):
+    for name in ("adoption", "private", "services", "tasks", "views"):
         shutil.copy(Path(__file__).with_name(f"{name}_suite.py"), shop.path / f"test_{name}.py")
     with (shop.path / "test_suite.py").open("a") as file:
+        file.write("import uuid\n")
         file.write(block("python", "@pytest.mark.django_db").replace("/orders", "/plain") + "FORM = {'card': 'visa'}")
     warnings = "error:Error when trying to teardown"  # a connection was left open
     output = shop.run("-m", "pytest", "-q", "--ds", "shop.settings", "--tb=short", "-W", warnings)

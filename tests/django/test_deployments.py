@@ -22,6 +22,7 @@ from tests.databases.pooler import SESSIONS, Pooler
 from tests.django.example import entry
 from tests.releases.commits import PREVIOUS_RELEASE
 from tests.releases.sources import ROOT, unpack
+from tests.support.keys import uuid_for
 from tests.support.until import until
 
 pytestmark = pytest.mark.slow("it starts Django processes")
@@ -62,7 +63,7 @@ def test_response_stored_by_one_release_is_replayed_by_another(site: dict[str, A
 
 def test_tenants_do_not_share_responses_across_releases(site: dict[str, Any], tmp_path: Path) -> None:
     with running(unpack(PREVIOUS_RELEASE, tmp_path), site) as old, running(ROOT, site) as new:
-        for key, first, second in (("old", old, new), ("new", new, old)):
+        for key, first, second in ((uuid_for("old"), old, new), (uuid_for("new"), new, old)):
             assert (first(f"north/{key}"), second(f"south/{key}")) == ([[201, False]], [[422, False]])
             assert second(f"north/{key}") == [[201, True]]
 

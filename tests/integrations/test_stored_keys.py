@@ -69,9 +69,12 @@ def test_new_scope_does_not_run_request_without_operation_again(tmp_path: Path) 
 def test_new_keys_have_one_unchanged_hash_that_previous_release_replays(tmp_path: Path) -> None:
     (file := tmp_path / "new.db").touch()
     (responses,) = run_site(file, "tea")
-    assert set(responses.values()) == {"ran"}
+    refused = {"django-anonymous", "rest-anonymous", "outside-anonymous", "django-api-key"}  # these need a UUID
+    assert responses == {key: "400" if key in refused else "ran" for key in responses}
     hashes = "SELECT request_key, scope, operation FROM rc_keys ORDER BY request_key"
-    assert query(file, hashes) == query(restore("df398f54", tmp_path), hashes)
+    recorded = query(restore("df398f54", tmp_path), hashes)
+    assert query(file, hashes) == [row for row in recorded if row[0] not in refused]
     assert query(file, "SELECT request_key FROM rc_keys WHERE operation <> 'HTTP request ' || fingerprint") == []
     same, other = run_site(file, "tea", "ale", source=unpack(PREVIOUS_RELEASE, tmp_path, "cli"))
-    assert (same, other) == (dict.fromkeys(responses, "replayed"), dict.fromkeys(responses, "422"))
+    assert same == {key: "ran" if key in refused else "replayed" for key in responses}
+    assert other == dict.fromkeys(responses, "422")

@@ -12,6 +12,7 @@ import pytest
 import raftcoord
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
+from tests.support.keys import uuid_for
 from tests.support.new_process import NewProcess
 
 CREATE = """
@@ -131,4 +132,4 @@ def test_recorded_responses_are_replayed(in_new_process: NewProcess, postgresql:
         with psycopg.connect(bank.url) as connection:
             connection.execute(CREATE)
             connection.cursor().executemany(INSERT, [row | times for row in ROWS])
-        assert in_new_process(post, bank.url, ["a", "b"]) == ["a"] * 3 + ["a b"] * 3
+        assert in_new_process(post, bank.url, ["a", new := uuid_for("b")]) == ["a"] * 3 + [f"a {new}"] * 3

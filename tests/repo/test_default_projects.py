@@ -89,7 +89,7 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
         return done.stderr
 
     run("-m", "django", "startproject", "mysite", ".")
-    mock = block("python", "from unittest import mock\nimport httpx")
+    mock = block("python", "import uuid\nfrom unittest import mock\nimport httpx")
     setting = block("python django setting").removeprefix("RAFTCOORD = ").strip()
     files = {
         "mysite/settings.py": (tmp_path / "mysite" / "settings.py").read_text() + SETTINGS,

@@ -1,10 +1,13 @@
 """python manage.py test"""
 
 from unittest.mock import patch
+from uuid import uuid4
 
 from raftcoord.django.testing import TransactionTestCase
 from raftcoord.testing import FakeProvider
 from shop.models import Item, Order
+
+KEY = str(uuid4())
 
 
 class ShopTest(TransactionTestCase):
@@ -17,7 +20,7 @@ class ShopTest(TransactionTestCase):
         Order.objects.all().delete()
         Item(name="tea", amount=5).save(using="stock")
 
-    def buy(self, key="k", card="visa"):
+    def buy(self, key=KEY, card="visa"):
         form = {"item": "tea", "card": card}
         return self.client.post("/orders", form, headers={"Idempotency-Key": key})
 
