@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -113,3 +114,57 @@ async def test_write_through_asynchronous_session_is_refused(shop: Shop, write: 
         with suppress(LocalProtocolError):
             await session.run(buy, key="k")
     assert shop.spent == ((1, 0) if write == "none" else (0, 0))
+
+
+@SQLITE
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("writes", [False, True])
+def test_change_to_unflushed_object_is_refused(shop: Shop, provider: Provider, is_new: bool, writes: bool) -> None:
+    def buy(session: Any) -> None:
+        account = Account(name="zoe") if is_new else session.get(Account, "alice")
+        account.amount = 1
+        session.add(account)
+        provider.hooks["charge"] = lambda: setattr(account, "amount", 2) if writes else account.amount
+        session.step(charge, "visa", 500)
+
+    expected = pytest.raises(LocalProtocolError, match=REFUSAL) if writes else nullcontext()
+    with sessions_of(shop)(autoflush=False) as session, expected:
+        session.run(buy, key="k")
+    assert provider.paid == ([] if writes else [500])
+
+
+@pytest.mark.parametrize("driver", ["aiosqlite"], indirect=True)
+async def test_change_to_object_of_asynchronous_session_is_refused(shop: Shop, provider: Provider) -> None:
+    async def buy(session: Any) -> None:
+        account = await session.get(Account, "alice")
+        provider.hooks["charge"] = lambda: setattr(account, "amount", 2)
+        await session.step(charge, "visa", 500)
+
+    async with shop.async_client() as client, async_sessions_of(shop, client)() as session:
+        with pytest.raises(LocalProtocolError, match=REFUSAL):
+            await session.run(buy, key="k")
+    assert_refunded(shop, provider)
+
+
+@pytest.mark.parametrize("driver", ["aiosqlite"], indirect=True)
+async def test_caller_can_change_objects_while_its_step_runs_in_a_task(shop: Shop) -> None:
+    has_begun, has_changed = asyncio.Event(), asyncio.Event()
+
+    @raftcoord.step(name="wait-for-change")
+    async def wait_for_change(key: str) -> None:
+        has_begun.set()
+        await has_changed.wait()
+
+    wait_for_change.undo(lambda key, result: None)
+
+    async def buy(session: Any) -> None:
+        account = await session.get(Account, "alice")
+        running = asyncio.create_task(session.step(wait_for_change))
+        await has_begun.wait()
+        account.amount -= 1
+        has_changed.set()
+        await running
+
+    async with shop.async_client() as client, async_sessions_of(shop, client)() as session:
+        await session.run(buy, key="k")
+    assert shop.spent == (1, 0)

@@ -51,6 +51,8 @@ class Operation:
     """The value of ``Operations.last_step`` when the operation started."""
     is_whole_task: bool = False
     """Whether the operation is its task's only work, as with an argument to ``asyncio.gather``."""
+    is_in_main_task: bool = False
+    """Whether ``Operations.main_task`` awaits the operation directly, and so does nothing else until it ends."""
     has_failed: bool = False
 
 
@@ -148,6 +150,8 @@ class Operations:
         """
         self.has_changed_objects: Callable[[], bool] = lambda: False
         """Returns whether an ORM has unflushed changes that it did not have before the latest step."""
+        self.main_task: object = None
+        """The asyncio task that runs a session's function or view."""
         self._watching = threading.Lock()
         self._unfinished: dict[Coroutine[Any, Any, Any], str] = {}
         self.savepoints: list[Scope] = []
@@ -163,6 +167,7 @@ class Operations:
         async def run_tracked() -> _T:
             task = current_task()
             operation = Operation(self.owner, self.last_step, task is not None and task.get_coro() is made)
+            operation.is_in_main_task = task is self.main_task
             token = _operation.set(operation)
             try:
                 if self.is_closed:  # a session may be in its next transaction by now
@@ -278,8 +283,9 @@ class Operations:
             step.is_over = True
             _step.reset(token)
             step.look_for_writes()
-            # In an event loop, other tasks may have changed the objects.
-            is_alone = not self.turn.is_in_loop
+            # A caller that did not wait for the step may have changed the objects itself.
+            operation = self.current()
+            is_alone = not self.turn.is_in_loop or (operation.is_in_main_task and not operation.has_failed)
             if step.has_written or ((is_alone or step.has_used_transaction) and self.has_changed_objects()):
                 self._usage_error = step.describe_write()
         if step.has_used_transaction and not self._usage_error:
