@@ -1,8 +1,8 @@
 """Decides whether a function is the operation that has used a key.
 
-An operation is identified by its function's name, unless the caller declares another. Lambdas, and the functions that a
-decorator or factory creates from one ``def``, share a name. Their *variant* then tells them apart where it can. That is
-a guess, so it can only refuse a call.
+An operation is identified by its function's name, unless the caller declares another. Lambdas share a name, and so do
+inherited methods, the partials of one function, and the functions that a decorator or factory creates from one ``def``.
+Their *variant* then tells them apart where it can. That is a guess, so it can only refuse a call.
 
 A function that is defined in each request can capture other values in a retry. So different values do not prove
 that a key belongs to another operation.
@@ -13,8 +13,9 @@ from __future__ import annotations
 import hashlib
 import inspect
 import sys
-from collections.abc import Callable
-from types import FunctionType
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
@@ -25,6 +26,7 @@ from raftcoord.steps.captures import find_wrapped_function_names, hash_used_valu
 from raftcoord.values import modules
 
 _VARIANT_SEPARATOR: Final = " with "
+_NO_HASH: Final = "-"
 
 
 class OperationId(NamedTuple):
@@ -67,7 +69,7 @@ def identify(function: Callable[..., Any], declared: str | None) -> OperationId:
         return OperationId(validate_operation(declared), declared)
     named = unwrap_callable(function)
     here = f"{getattr(named, '__module__', '')}.{named.__qualname__}"
-    return OperationId(values.importable_name(named), here, named.__qualname__, _compute_variant(named))
+    return OperationId(values.importable_name(named), here, named.__qualname__, _compute_variant(function))
 
 
 def validate_operation(name: object) -> str:
@@ -89,17 +91,39 @@ def _compute_variant(function: Any) -> str:
 
     The result is "" if the name is enough.
     """
-    inner = inspect.unwrap(function)  # a global variable holds the decorator's wrapper
+    symbols = set(_iter_bound_names(function))
+    named = unwrap_callable(function)
+    unbound = named.__func__ if isinstance(named, MethodType) else named
+    inner = inspect.unwrap(unbound)  # a global variable holds the decorator's wrapper
     is_lambda = type(inner) is FunctionType and inner.__name__ == "<lambda>"
-    if not is_lambda and "<locals>" not in function.__qualname__:
-        return ""
-    symbols = find_wrapped_function_names(inner)
+    if not is_lambda and "<locals>" not in named.__qualname__:
+        return " ".join([_NO_HASH, *sorted(symbols)]) if symbols else ""
+    symbols |= find_wrapped_function_names(inner)
     if is_lambda:
-        code = inner.__code__
-        texts = [repr(each) for each in code.co_consts if isinstance(each, str)]
-        used = (*code.co_names, *code.co_freevars, *texts)
+        used = (*inner.__code__.co_freevars, *_iter_names_and_texts(inner.__code__))
         symbols |= {hashlib.sha256(each.encode()).hexdigest()[:8] for each in used}  # a constant can be a secret
-    return " ".join([hash_used_values(function), *sorted(symbols)])
+    return " ".join([hash_used_values(named), *sorted(symbols)])
+
+
+def _iter_bound_names(function: Any) -> Iterator[str]:
+    """Yield the names of the functions among a partial's arguments, and that of a bound method's class."""
+    while isinstance(function, partial):
+        for argument in (*function.args, *function.keywords.values()):
+            yield from find_wrapped_function_names(argument)
+        function = function.func
+    if isinstance(function, MethodType):
+        owner = function.__self__
+        yield (owner if isinstance(owner, type) else type(owner)).__qualname__
+
+
+def _iter_names_and_texts(code: CodeType) -> Iterator[str]:
+    """Yield the global names, attributes and string constants in ``code``, including its generator expressions."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, str):
+            yield repr(constant)
+        elif isinstance(constant, CodeType):
+            yield from _iter_names_and_texts(constant)
 
 
 def _are_different(qualname: str, one: str, other: str) -> bool:

@@ -34,6 +34,13 @@ def wrap_without_name(function: Callable[[Any], str]) -> Callable[[Any], str]:
     return wrapper
 
 
+def wrap_method(method: Callable[[Any, Any], str]) -> Callable[[Any, Any], str]:
+    def wrapper(self: Any, tx: Any) -> str:
+        return method(self, tx)
+
+    return wrapper
+
+
 def make_transition(state: str) -> Callable[[Any], str]:
     def transition(tx: Any) -> str:
         return state
@@ -52,6 +59,28 @@ class Orders:
     def cancel(self, tx: Any) -> str:
         return "cancelled"
 
+    wrapped_pay = wrap_method(pay)
+    wrapped_cancel = wrap_method(cancel)
+
+
+class Command:
+    state = "paid"
+
+    def execute(self, tx: Any) -> str:
+        return self.state
+
+    @classmethod
+    def create_and_execute(cls, tx: Any) -> str:
+        return cls().execute(tx)
+
+
+class Cancellation(Command):
+    state = "cancelled"
+
+
+def apply(action: Callable[[Any], str], tx: Any) -> str:
+    return action(tx)
+
 
 PAIRS = {
     "functions": (pay, cancel),
@@ -61,6 +90,11 @@ PAIRS = {
     "lambdas with constants": (lambda tx: echo(tx, "paid"), lambda tx: echo(tx, "cancelled")),
     "unnamed wrappers": (wrap_without_name(pay), wrap_without_name(cancel)),
     "factory": (mark_paid, mark_cancelled),
+    "inherited methods": (Command().execute, Cancellation().execute),
+    "inherited class methods": (Command.create_and_execute, Cancellation.create_and_execute),
+    "methods with unnamed wrappers": (Orders().wrapped_pay, Orders().wrapped_cancel),
+    "partials of one function": (partial(apply, pay), partial(apply, cancel)),
+    "lambdas with generators": (lambda tx: min(pay(tx) for _ in "a"), lambda tx: min(cancel(tx) for _ in "a")),
 }
 
 
@@ -102,6 +136,14 @@ def test_retry_may_capture_other_values(run: Callable[..., Any]) -> None:
         return run(buy, key="def"), run(lambda tx: echo(tx, delivery), key="lambda")
 
     assert handle("first") == handle("second") == ("first", "first")
+
+
+@SQLITE
+def test_retry_may_use_another_instance_and_other_arguments(run: Callable[..., Any]) -> None:
+    for text in ("first", "second"):
+        command = Command()
+        command.state = text
+        assert run(command.execute, key="method") == run(partial(echo, text=text), key="partial") == "first"
 
 
 @SQLITE
