@@ -79,8 +79,8 @@ class RequestState:
             if wrapper.connection is not earlier:
                 return f"a new connection to {wrapper.alias!r} would lack any settings that were made before the view"
         for instance in self._instances:
-            if _has_changed(instance):
-                return f"the {type(instance).__name__} that was loaded before the view has changed in the database"
+            if difference := _describe_difference(instance):
+                return difference
         return ""
 
 
@@ -88,10 +88,18 @@ def _is_restored(value: object) -> bool:
     return issubclass(type(value), _RESTORED_TYPES)  # isinstance would load a lazy object
 
 
-def _has_changed(instance: Any) -> bool:
-    """Return whether the loaded fields of a saved model instance differ from its row."""
+def _describe_difference(instance: Any) -> str:
+    """Return how the loaded fields of a saved model instance differ from its row, or "" if they are equal."""
     if instance._state.adding:
-        return False
+        return ""
+    model = instance._meta.object_name
     current = type(instance)._base_manager.using(instance._state.db).filter(pk=instance.pk).first()
-    loaded = [each.attname for each in instance._meta.concrete_fields if each.attname in vars(instance)]
-    return current is None or any(getattr(current, name) != getattr(instance, name) for name in loaded)
+    if current is None:
+        return f"the {model} that was loaded before the view no longer exists"
+    for name in (each.attname for each in instance._meta.concrete_fields):
+        if name in vars(instance) and getattr(current, name) != getattr(instance, name):
+            return (
+                f"{model}.{name} differs between the database and the object that was loaded before the view. If a "
+                "middleware or decorator changes that field, it must change both the object and its row, as save() does"
+            )
+    return ""

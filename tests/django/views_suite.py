@@ -51,6 +51,9 @@ SHAPES: Final = {
     "spend atomic swallow": "Aborted: ",
     "reject spend atomic pay": "KeyError: ",
     "spend atomic sold_out": "409: credit",
+    "spend lenient sold_out": "409: credit order paid",
+    "spend flat cancel": "200: ",
+    "spend flat sold_out": "409: ",
     "atomic coroutine buy": "200: order",
     "read attempts flaky": "200: order",
     "read key buy": "200 200: order",
@@ -130,7 +133,13 @@ def decorate(view: Any, name: str) -> Any:
     async def coroutine(request: Any) -> Any:
         return await sync_to_async(view)(request)
 
-    options: dict[str, Any] = {"atomic": {}, "attempts": {"attempts": 2}, "key": {"key": KEY}}
+    options: dict[str, Any] = {
+        "atomic": {},
+        "attempts": {"attempts": 2},
+        "key": {"key": KEY},
+        "lenient": {"rollback_statuses": ()},
+        "flat": {"savepoint": False},
+    }
     if name in options:
         return atomic(timeout=60, **options[name])(view)
     if name == "exempt":
@@ -345,6 +354,28 @@ def test_view_is_not_retried_after_checked_user_has_changed(browser: Any, monkey
     User.objects.update(last_name="")
     serve(view)  # nothing has checked the user, so it is reloaded
     assert (browser.post("/", headers={KEY: "2"}).content, len(calls)) == (b"changed", 4)
+
+
+@COMMITS
+def test_refused_retry_names_the_field_that_a_decorator_has_written(browser: Any) -> None:
+    calls: list[Any] = []
+
+    @atomic(attempts=2, timeout=60)
+    def view(request: Any) -> Any:
+        fail_every_first_attempt(calls)
+        return HttpResponse()
+
+    def record_visit(request: Any, *, sets_attribute: bool) -> Any:
+        User.objects.filter(pk=request.user.pk).update(last_name=f"visit {len(calls)}")
+        if sets_attribute:
+            request.user.last_name = f"visit {len(calls)}"
+        return view(request)
+
+    serve(lambda request: record_visit(request, sets_attribute=True))
+    assert browser.post("/").status_code == 200
+    serve(lambda request: record_visit(request, sets_attribute=False))
+    with pytest.raises(Unavailable, match=r"User\.last_name.*both the object and its row"):
+        browser.post("/")
 
 
 @COMMITS
