@@ -17,6 +17,7 @@ from raftcoord.errors import (
     RequestInProgress,
     Unavailable,
 )
+from raftcoord.steps.request import KeyUsedWithoutScope
 
 RETRY_AFTER_S: Final = 1
 """Seconds after which a client may repeat a request that changed nothing."""
@@ -124,6 +125,9 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
     """
     if isinstance(error, Refused):
         return {"error": str(error) or REFUSED.text, "code": error.code}, error.status, {}
+    if isinstance(error, KeyUsedWithoutScope):
+        text = "a request with this idempotency key is already done, but its response cannot be returned"
+        return {"error": text, "code": "KeyReused"}, 422, {}
     if isinstance(error, KeyReused):
         return {"error": "this idempotency key was used for a different request", "code": "KeyReused"}, 422, {}
     if isinstance(error, RequestInProgress):

@@ -215,6 +215,7 @@ def test_key_stored_without_scope_does_not_run_again(raftcoord_django: Any) -> N
     assert serve(atomic(key=KEY)(sell_voucher))(Customer="a", **NUMBERED)["Idempotent-Replayed"] == "true"
     send = serve(atomic(key=KEY, scope=lambda request: request.headers["Customer"])(sell_voucher))
     assert [send(Customer=each, **NUMBERED).status_code for each in "ab"] == [422, 422]
+    assert "already done" in send(Customer="a", **NUMBERED).json()["error"]
     assert (send(body="[2]", Customer="b", **NUMBERED).content, items()) == (b"b", ["a", "b"])
 
 

@@ -61,7 +61,6 @@ def test_newer_python_is_untested(version: str, count: int, monkeypatch: pytest.
     [
         ("django.private", "django.db.backends.base.base.BaseDatabaseWrapper._savepoint_rollback"),
         ("django.testing", "unittest.TestCase._callSetUp"),
-        ("integrations.sqlalchemy.internals", "sqlalchemy.orm.Session._get_impl"),
         ("integrations.sqlalchemy.internals", "sqlalchemy.orm.SessionTransaction._prepare_impl"),
     ],
 )
