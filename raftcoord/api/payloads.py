@@ -12,6 +12,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.strict_json import InexactNumber
 from raftcoord.core.protocols.results import (
     check_references,
     referenced_values,
@@ -245,6 +246,8 @@ def _check_leaf(item: Any, where: str) -> None:
         return
     if isinstance(item, str):
         validate_text(item, where)
+    elif isinstance(item, InexactNumber):
+        raise LocalProtocolError(f"{where} contains a number that a float would change; send it as text")
     elif not isinstance(item, int):
         fix = next(
             (f"send {how} instead" for kind, how in _CONVERSION_HINTS if isinstance(item, kind)),

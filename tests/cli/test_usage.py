@@ -119,7 +119,7 @@ def test_config_path_is_read_from_environment(config: str) -> None:
         (" \n", "standard input is empty; expected a transaction, such as {"),
         (
             '{"branches": {"a": %s}}' % ("9" * 5000),
-            "an integer of 5000 digits is too large; amounts must be integers (cents)",
+            "an integer of 5000 digits is too large for 64 bits; put it in quotes",
         ),
         ('{"branches":\n  {"bank-a" []}}', "standard input:2:13: not JSON: Expecting ':' delimiter"),
         ("[]", "write one on each line and add --many"),

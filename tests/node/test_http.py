@@ -230,7 +230,7 @@ async def test_responses_are_not_cacheable() -> None:
         ("decide", b"{", 400, "not JSON"),
         ("decide", b"[" * 60_000, 400, "not JSON"),
         ("decide", b"[1]", 400, "a JSON object"),
-        ("decide", b'{"txid": 1, "txid": 2}', 400, "appears twice"),
+        ("decide", b'{"txid": 1, "txid": 2}', 400, "is given twice"),
         ("decide", b'{"txid": [%s0]}' % (b"[]," * limits.FRAME_ITEMS_MAX), 400, "send at most 65536 values"),
         ("decide", b'{%s"a": 1}' % (b'"":"",' * (limits.FRAME_ITEMS_MAX + 1)), 400, "send at most 65536 values"),
         ("decide", b'{"txid": "%s"}' % (rb"\",[" * limits.FRAME_ITEMS_MAX), 400, "needs verdict"),
@@ -269,7 +269,7 @@ async def test_duplicate_key_is_detected_in_large_object() -> None:
     async with served_over_http() as world:
         names = [f"{number:x}" for number in range(9_000)]
         refused = await world.http.get("/v1/node?" + "".join(f"{name}=1&" for name in [*names, names[-1]]))
-        assert "appears twice" in refused.json()["message"]
+        assert "is given twice" in refused.json()["message"]
 
 
 async def test_integral_float_is_accepted_as_integer() -> None:
@@ -284,7 +284,7 @@ async def test_query_list_uses_repeated_parameters() -> None:
             found = await world.http.get("/v1/in_flight", params={"branches": branches})
             assert found.status_code == 200, found.text
         twice = await world.http.get("/v1/txns", params={"limit": [1, 2]})
-        assert (twice.status_code, "appears twice" in twice.text) == (400, True)
+        assert (twice.status_code, "is given twice" in twice.text) == (400, True)
 
 
 async def test_wrong_method_returns_405_with_allow_header() -> None:

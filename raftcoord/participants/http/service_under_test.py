@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
 import os
 import shlex
 import signal
@@ -20,6 +19,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from raftcoord._internal.sanitize import sanitize
+from raftcoord._internal.strict_json import JsonRefused, parse_json
 from raftcoord.errors import ConfigError
 from raftcoord.participants.http.protocol import (
     ServiceState,
@@ -67,18 +67,20 @@ class ServiceUnderTest:
         # Start from the clock, because the service may still store payload numbers from an earlier run.
         self._numbers = itertools.count(int(time.time()) % 10**7 * 1000)
         self._process: subprocess.Popen[bytes] | None = None
-        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - closed in __exit__
         try:
             self._command = shlex.split(command)
         except ValueError as error:
             raise ConfigError(f"--run cannot be parsed ({error}); use shell quoting") from None
         try:
             self.next_payload()
+        except JsonRefused as error:
+            raise ConfigError(f"--payload: {error}") from None
         except ValueError as error:
             raise ConfigError(
                 f"--payload is not JSON ({error}); put it in single quotes, with double quotes inside, such as "
                 "'{\"seat\": 7}'"
             ) from None
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - closed in __exit__
 
     def __enter__(self) -> Self:
         try:
@@ -162,7 +164,7 @@ class ServiceUnderTest:
 
     def next_payload(self) -> Payload:
         """Return a new payload, with the next number substituted for "{n}"."""
-        return json.loads(self._payload.replace(_NUMBER_PLACEHOLDER, str(next(self._numbers))))
+        return parse_json(self._payload.replace(_NUMBER_PLACEHOLDER, str(next(self._numbers))))
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Send POST prepare, and return the vote."""
