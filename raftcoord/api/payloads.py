@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.strict_json import InexactNumber
@@ -37,21 +37,56 @@ _CONVERSION_HINTS: Final = (
 """Suggested conversions for unsupported types that database drivers return."""
 
 
+class _Limit(NamedTuple):
+    """The size limit of one kind of value, and the advice for a value that exceeds it."""
+
+    bytes_max: int
+    advice: str
+
+    def too_many_bytes(self, who_has: str, counted_bytes: int) -> LocalProtocolError:
+        return LocalProtocolError(
+            f"{who_has} at least {counted_bytes} bytes, but at most {self.bytes_max} are allowed; {self.advice}"
+        )
+
+    def too_many_items(self, who_has: str) -> LocalProtocolError:
+        return LocalProtocolError(
+            f"{who_has} more than {limits.PAYLOAD_ITEMS_MAX} items in all lists and dicts combined; {self.advice}"
+        )
+
+
+_PAYLOAD_LIMIT: Final = _Limit(limits.PAYLOAD_BYTES_MAX, "send less data, or a reference to the content")
+_RESULT_LIMIT: Final = _Limit(limits.RESULT_BYTES_MAX, "return a reference to the content instead")
+
+_Size = tuple[int, int]
+"""Lower bounds of a value's encoded bytes and items.
+
+They are checked before the value is packed, because a thread's packer never shrinks its buffer.
+"""
+
+
 def validate_payloads(value: object) -> dict[str, Payload]:
     """Validate a mapping of 1 to BRANCHES_MAX participants to payloads, and return it as plain values."""
     if not isinstance(value, Mapping):
         raise LocalProtocolError(f"{type(value).__name__} is not a mapping; expected {{participant: payload}}")
     made = dict(value)
     _check_participants(made)
+    total_bytes = total_items = 0
     for name, payload in made.items():
-        made[name] = _validate_and_convert(payload, f"the payload for {name!r}")
+        made[name], size = _validate_and_convert(payload, f"the payload for {name!r}", _PAYLOAD_LIMIT)
+        size_bytes, items = size
+        total_bytes += size_bytes
+        total_items += items
+        if total_bytes > limits.PAYLOAD_BYTES_MAX:
+            raise _PAYLOAD_LIMIT.too_many_bytes("the payloads have", total_bytes)
+        if total_items > limits.PAYLOAD_ITEMS_MAX:
+            raise _PAYLOAD_LIMIT.too_many_items("the payloads have")
     _check_encoded_limits(made)
     return made
 
 
 def validate_payload(value: Payload) -> Payload:
     """Validate a single payload, and return it as plain values."""
-    value = _validate_and_convert(value, "the payload")
+    value, _ = _validate_and_convert(value, "the payload", _PAYLOAD_LIMIT)
     _check_encoded_limits({_PLACEHOLDER_PARTICIPANT: value})
     return value
 
@@ -67,7 +102,7 @@ def _check_encoded_limits(payloads: dict[str, Payload]) -> None:
     except Exception as error:  # a subclass of dict or list may raise anything while it is read
         raise LocalProtocolError(f"the payloads cannot be serialized: {error}") from None
     _check_size(len(packed))
-    _check_item_count(packed, "the payloads have", "send less data, or a reference to the content")
+    _check_item_count(packed, "the payloads have", _PAYLOAD_LIMIT)
 
 
 def read_payloads(value: object) -> dict[str, Payload]:
@@ -155,14 +190,14 @@ def substitute_fencing_token(payload: Payload, token: int) -> Payload:
 def validate_result(value: object, participant: str) -> Payload:
     """Validate a saga step's result, and return it as plain values. Raises LocalProtocolError."""
     where = f"the result of {participant!r}"
-    value = _validate_and_convert(value, where)
+    value, _ = _validate_and_convert(value, where, _RESULT_LIMIT)
     packed = frames.get_packer()(value)
     if len(packed) > limits.RESULT_BYTES_MAX:
         raise LocalProtocolError(
             f"{where} has {len(packed)} bytes, but at most {limits.RESULT_BYTES_MAX} are allowed; return a reference "
             "to the content instead"
         )
-    _check_item_count(packed, f"{where} has", "return a reference to the content instead")
+    _check_item_count(packed, f"{where} has", _RESULT_LIMIT)
     return value
 
 
@@ -182,95 +217,109 @@ def _check_size(size: int) -> None:
         )
 
 
-def _check_item_count(packed: bytes, who_has: str, advice: str) -> None:
+def _check_item_count(packed: bytes, who_has: str, limit: _Limit) -> None:
     try:
         check_shape(packed, limits.PAYLOAD_ITEMS_MAX)
     except RemoteProtocolError:
-        raise LocalProtocolError(
-            f"{who_has} more than {limits.PAYLOAD_ITEMS_MAX} items in all lists and dicts combined; {advice}"
-        ) from None
+        raise limit.too_many_items(who_has) from None
 
 
 class _NotPlain(LocalProtocolError):
     """A payload contains a key or value that the wire format does not support."""
 
 
-def _validate_and_convert(value: Any, where: str) -> Payload:
-    """Validate ``value`` and convert it to plain values. A payload that is already plain is not copied."""
+def _validate_and_convert(value: Any, where: str, limit: _Limit) -> tuple[Payload, _Size]:
+    """Validate ``value``, and return it as plain values with its size. A value that is already plain is not copied."""
     try:
-        _check_payload(value, where)
-        return value
+        return value, _check_payload(value, where, limit)
     except _NotPlain:
         pass
     value = to_plain(value, where)
     try:
-        _check_payload(value, where)
+        return value, _check_payload(value, where, limit)
     except _NotPlain as error:
         raise LocalProtocolError(str(error)) from None
-    return value
 
 
-def _check_payload(payload: Any, where: str) -> None:
-    """Raise LocalProtocolError if the payload is invalid.
+def _check_payload(payload: Any, where: str, limit: _Limit) -> _Size:
+    """Return the size of the payload. Raises LocalProtocolError if it is invalid, or as soon as it is too large.
 
     The traversal is breadth-first, so a cycle hits the nesting limit instead of raising RecursionError.
     """
+    bytes_max = limit.bytes_max
+    size_bytes = items = 0
     level = [payload]
     for _ in range(limits.PAYLOAD_NESTING_MAX + 1):
         inner: list[Any] = []
         for item in level:
-            if isinstance(item, (list, tuple, dict)):
+            if isinstance(item, str):
+                # Text that is already too long is not encoded, because that would copy it.
+                is_length_enough = item.isascii() or len(item) > bytes_max
+                size_bytes += len(item) if is_length_enough else len(_encode_text(item, where))
+            elif isinstance(item, int):
+                if not _INT_MIN <= item <= _INT_MAX:
+                    raise LocalProtocolError(f"{where} contains an integer of more than 64 bits; send it as text")
+            elif isinstance(item, (list, tuple, dict)):
+                items += 2 * len(item) if isinstance(item, dict) else len(item)
+                if items > limits.PAYLOAD_ITEMS_MAX:
+                    raise limit.too_many_items(f"{where} has")
                 inner += _get_children(item, where)
-                if len(inner) > limits.PAYLOAD_BYTES_MAX:
-                    raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less data")
-            else:
-                _check_leaf(item, where)
+            elif isinstance(item, (bytes, bytearray, memoryview)):
+                size_bytes += _count_bytes(item, where)
+            elif item is not None and not isinstance(item, float):
+                raise _unsupported_value(item, where)
+            if size_bytes > bytes_max:
+                raise limit.too_many_bytes(f"{where} has", size_bytes)
         if not inner:
-            return
+            return size_bytes, items
         level = inner
     raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; reduce the nesting")
 
 
 def _get_children(container: Any, where: str) -> Iterable[Any]:
+    """Return the items of a list, or the keys and values of a dict."""
     if not isinstance(container, dict):
         return container  # type: ignore[no-any-return]
     for key in container:
         if not isinstance(key, str):
             raise _NotPlain(f"{where} has a dict with a key of type {type(key).__name__}; keys must be text")
-        validate_text(key, where)
-    return container.values()
+    return [*container, *container.values()]
 
 
-def _check_leaf(item: Any, where: str) -> None:
-    if item is None or isinstance(item, (bool, float, bytes, bytearray, memoryview)):
-        return
-    if isinstance(item, str):
-        validate_text(item, where)
-    elif isinstance(item, InexactNumber):
-        raise LocalProtocolError(f"{where} contains a number that a float would change; send it as text")
-    elif not isinstance(item, int):
-        fix = next(
-            (f"send {how} instead" for kind, how in _CONVERSION_HINTS if isinstance(item, kind)),
-            "convert it to a supported type",
-        )
-        raise _NotPlain(
-            f"{where} contains a value of type {type(item).__name__}; {fix}. A payload can contain None, bool, int, "
-            "float, str, bytes, Decimal, UUID, dates and enums, as well as lists, str-keyed dicts, dataclasses and "
-            "models of them"
-        )
-    elif not _INT_MIN <= item <= _INT_MAX:
-        raise LocalProtocolError(f"{where} contains an integer of more than 64 bits; send it as text")
+def _count_bytes(data: bytes | bytearray | memoryview, where: str) -> int:
+    try:
+        return data.nbytes if isinstance(data, memoryview) else len(data)
+    except ValueError as error:  # a released memoryview
+        raise LocalProtocolError(f"{where} cannot be serialized: {error}") from None
+
+
+def _unsupported_value(item: object, where: str) -> LocalProtocolError:
+    if isinstance(item, InexactNumber):
+        return LocalProtocolError(f"{where} contains a number that a float would change; send it as text")
+    fix = next(
+        (f"send {how} instead" for kind, how in _CONVERSION_HINTS if isinstance(item, kind)),
+        "convert it to a supported type",
+    )
+    return _NotPlain(
+        f"{where} contains a value of type {type(item).__name__}; {fix}. A payload can contain None, bool, int, "
+        "float, str, bytes, Decimal, UUID, dates and enums, as well as lists, str-keyed dicts, dataclasses and "
+        "models of them"
+    )
 
 
 def validate_text(value: str, where: str) -> str:
     """Return ``value``, or raise LocalProtocolError if it cannot be encoded as UTF-8."""
+    _encode_text(value, where)
+    return value
+
+
+def _encode_text(value: str, where: str) -> bytes:
     try:
-        value.encode()
+        return value.encode()
     except UnicodeEncodeError:
         raise LocalProtocolError(
             f"{where} contains an unpaired surrogate, which is not valid Unicode; send it as bytes"
         ) from None
-    return value
 
 
 def check_branch_count(count: int) -> None:

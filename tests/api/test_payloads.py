@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -119,3 +121,38 @@ def test_cyclic_instance_is_rejected() -> None:
 def test_unsupported_value_error_suggests_fix(value: Any, fix: str) -> None:
     with pytest.raises(LocalProtocolError, match=fix):
         validate_payloads({"a": [value]})
+
+
+_MEGABYTE = "x" * 1_000_000
+
+
+@pytest.mark.parametrize(
+    "payloads",
+    [
+        {"a": _MEGABYTE * 20},
+        {"a": "é" * 5_000_000},
+        {"a": [_MEGABYTE] * 20},
+        {"a": [{_MEGABYTE: 0}] * 20},
+        {"a": [_MEGABYTE.encode()] * 20},
+        {"a": [memoryview(_MEGABYTE.encode()).cast("Q")] * 8},
+        {"a": [Decimal(1), *[_MEGABYTE] * 20]},
+        {"a": [0.5] * 1_000_000},
+        {f"p{number}": _MEGABYTE for number in range(20)},
+        {f"p{number}": [0.5] * 60_000 for number in range(20)},
+    ],
+)
+def test_oversized_value_is_refused_before_it_is_copied(payloads: dict[str, Any]) -> None:
+    """A thread's packer never shrinks its buffer."""
+    tracemalloc.start()
+    try:
+        with ThreadPoolExecutor(1) as thread:  # a new thread has a new packer
+            assert isinstance(thread.submit(validate_payloads, payloads).exception(), LocalProtocolError)
+            assert isinstance(thread.submit(validate_result, payloads, "a").exception(), LocalProtocolError)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 4 << 20
+
+
+def test_converted_payload_is_counted_once() -> None:
+    assert validate_payloads({"a": [_MEGABYTE, Decimal(1)]}) == {"a": [_MEGABYTE, "1"]}

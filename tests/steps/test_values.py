@@ -205,7 +205,7 @@ def test_stored_value_cannot_create_arbitrary_objects(snapshot: object) -> None:
 def test_payloads_and_messages_with_too_many_items_are_rejected() -> None:
     huge = [[[[0] * 1000] * 1000] * 1000] * 1000
     for payload in (huge, [Decimal(1), huge]):
-        with pytest.raises(LocalProtocolError, match="more than 1048576 items"):
+        with pytest.raises(LocalProtocolError, match=r"more than \d+ items"):
             validate_payload(payload)
     with pytest.raises(LocalProtocolError, match="more than 1048576 items"):
         PendingMessage("orders", "alice", huge)
