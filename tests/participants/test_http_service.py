@@ -221,6 +221,18 @@ def test_yes_vote_can_carry_result() -> None:
         participant.close()
 
 
+@pytest.mark.parametrize("field", ["result", "elapsed"])
+def test_long_decimal_is_refused_only_in_the_result(field: str) -> None:
+    txid = TxId.new()
+    body = f'{{"txid": "{txid}", "vote": "yes", "{field}": [1.123456789012345678]}}'
+    with liar(says("200 OK", body)) as url, closing(HttpParticipant(Service(url, b""))) as participant:
+        if field == "result":
+            with pytest.raises(ServiceFailed, match="a number that a float would change"):
+                participant.prepare(txid, TEA)
+        else:
+            assert participant.prepare(txid, TEA) == Vote.yes()
+
+
 @pytest.mark.parametrize(
     ("fields", "cause", "code"),
     [
