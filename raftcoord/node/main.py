@@ -372,6 +372,7 @@ async def _serve(
     await stop_requested.wait()
     log.info("asked to stop")
     manager.notify_stopping()
+    await node.drain()  # first, so that HTTP callers receive the outcomes of their submits
     if http is not None:
         await http.stop()
     await node.stop()

@@ -1,6 +1,12 @@
 """The progress of a node's graceful stop."""
 
 from enum import IntEnum
+from typing import Any, Final
+
+from raftcoord.api.operations import ALIVE, HAND_OVER, TICKET_KEY, Operation
+from raftcoord.errors import Unavailable
+
+STOPPING_MESSAGE: Final = "this node is stopping; ask another one"
 
 
 class Stage(IntEnum):
@@ -20,6 +26,11 @@ class Shutdown:
     def advance(self, stage: Stage) -> None:
         """Move to ``stage``, unless an earlier stop has passed it."""
         self._stage = max(self._stage, stage)
+
+    def check_accepts(self, operation: Operation[Any, Any]) -> None:
+        """Raise Unavailable if the node is stopping and ``operation`` would be new work."""
+        if self._stage is not Stage.RUNNING and not operation.reads and operation not in (ALIVE, HAND_OVER, TICKET_KEY):
+            raise Unavailable(STOPPING_MESSAGE)
 
     @property
     def has_begun(self) -> bool:

@@ -296,7 +296,7 @@ async def test_stopping_node_refuses_queued_requests() -> None:
         await activate_tenants(served, greedy, polite)
         asked = [greedy.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(SHARE + 1)]
         await async_until(lambda: list_tenants(served)[0].waiting)
-        draining = asyncio.create_task(served.node._drain())
+        draining = asyncio.create_task(served.node.drain())
         assert (await refusal_of(asked[-1])).code == codes.UNAVAILABLE
         bank.speak(YES)
         await asyncio.gather(*asked[:-1], draining)

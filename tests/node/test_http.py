@@ -39,7 +39,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, Verdict
 from tests.node.http_port import PATIENCE_S, served_over_http
-from tests.node.world import NO, SILENCE, Bank, new_txid
+from tests.node.world import NO, SILENCE, YES, Bank, new_txid
 
 REAL_TIME = True
 
@@ -195,6 +195,20 @@ async def test_stopping_node_responds_to_pending_requests(caplog: pytest.LogCapt
         assert ((await reading).status_code, (await reading).json()["error"]) == (503, "unavailable")
         assert ((await deciding).status_code, (await deciding).json()["error"]) == (504, "in_doubt")
     assert not [record for record in caplog.records if record.exc_info]
+
+
+async def test_draining_node_answers_running_submits_and_refuses_new_ones() -> None:
+    async with served_over_http() as world:
+        bank = await Bank("bank", prepare=SILENCE).join(world.served)
+        running = asyncio.create_task(world.post("submit", txid=str(new_txid()), payloads={"bank": 1}))
+        await async_until(lambda: bank.silent)
+        draining = asyncio.create_task(world.served.node.drain())
+        await async_until(lambda: world.served.node.handlers.shutdown.has_begun)
+        assert (await world.http.get("/readyz")).status_code == 503
+        assert (await world.post("submit", txid=str(new_txid()), payloads={"bank": 1})).status_code == 503
+        bank.speak(YES)
+        assert (await running).json()["state"] == "COMMITTED"
+        await draining
 
 
 async def test_non_idempotent_timeout_returns_not_known(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -181,7 +181,7 @@ async def test_node_that_stops_before_it_has_applied_the_version_shares_its_key(
         lagging.consensus.behind = True
         log.append(RaiseVersion(7))
         lagging.consensus.behind = False
-        await lagging.node._drain()
+        await lagging.node.drain()
         assert [each.key for each in leader.consensus.ledger.ticket_keys.keys] == [key]
 
 
@@ -208,7 +208,7 @@ async def test_stopping_node_provides_its_unshared_keys_and_callers_choose_anoth
             first = await CachedKeys(services.side_channel).get_signing_key(services.requests, 10)
             callers = {each: await Caller.of(each) for each in nodes}
             owners = {(await caller.ask("ticket_key"))["id"]: each for each, caller in callers.items()}
-            await (stopping := owners[first[0]]).node._drain()
+            await (stopping := owners[first[0]]).node.drain()
             assert (await callers[stopping].ask("ticket_key"))["key"] == first[1]
             fetched, _ = await CachedKeys(services.side_channel).get_signing_key(services.requests, 10)
             assert owners[fetched] is not stopping
