@@ -6,9 +6,11 @@ import asyncio
 
 from raftcoord.node.node import DRAIN_TIMEOUT_S
 from raftcoord.rpc import codes
+from raftcoord.rpc.codes import RpcError
+from raftcoord.rpc.connection import CLOSING
 from raftcoord.types import State
 from tests.node.local_consensus import Log
-from tests.node.world import SILENCE, YES, Bank, Caller, new_txid, serving, serving_one
+from tests.node.world import SILENCE, YES, Bank, Caller, End, dial, new_txid, serving, serving_one
 from tests.support.until import async_until
 
 
@@ -44,3 +46,17 @@ async def test_port_stays_open_while_clients_move_to_other_nodes() -> None:
             refusal = await client.refused("submit", new_txid(), {"bank": 1}, 5000, "decided")
             assert (refusal.code, "is stopping" in refusal.message) == (codes.UNAVAILABLE, True)
         await stopping
+
+
+async def test_request_that_crosses_the_close_had_no_effect() -> None:
+    async with serving_one() as served:
+        bank = await Bank("bank", prepare=SILENCE).join(served)
+        conn, _ = await dial(served, End(), "client", {"name": "test", CLOSING: True})
+        running = Caller(conn).submit(new_txid(), "bank")
+        await async_until(lambda: bank.silent)
+        assert served.node._server is not None
+        served.node._server.close()
+        crossing = Caller(conn).submit(new_txid(), "bank")
+        errors = await asyncio.gather(running, crossing, return_exceptions=True)
+        found = [error.code for error in errors if isinstance(error, RpcError)]
+        assert found == [codes.CONNECTION_LOST, codes.UNAVAILABLE]
