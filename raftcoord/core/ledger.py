@@ -8,6 +8,7 @@ defines its commands, its stored form, and its part of a snapshot.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from types import MethodType
 from typing import Final, TypeVar, cast
 
@@ -22,6 +23,7 @@ from raftcoord.core.tables.locks import LockTable
 from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import ClusterMembers, Members
 from raftcoord.core.tables.participants import Binding, Participants
+from raftcoord.core.tables.sagas import BeginStep, Sagas
 from raftcoord.core.tables.table import EMPTY, Changes, Command, Table, TableContent
 from raftcoord.core.tables.ticket_keys import SetTicketKeys
 from raftcoord.core.tables.version import ClusterVersion
@@ -42,10 +44,11 @@ TABLES: Final[tuple[type[Table], ...]] = (
     AuditLog,
     ClusterVersion,
     Commits,
+    Sagas,
 )
 """All tables in construction order. A table's constructor may use the tables before it."""
 
-_DECISION_COMMANDS: Final = frozenset({Decide, Complete, RecordCommit})
+_DECISION_COMMANDS: Final = frozenset({Decide, Complete, RecordCommit, BeginStep})
 _NO_STORED_TABLES: Final[Mapping[str, TableContent]] = {}
 
 
@@ -63,6 +66,7 @@ class Ledger:
             command.type: MethodType(command.rule, table) for table in self for command in table.commands.values()
         }
         self._locked = self[LockTable].transactions
+        self._sagas = self[Sagas]
         decisions, damages = self[Decisions], self[Damages]
         self.decision: Callable[[TxId], Decision | None] = decisions.decision
         self.state: Callable[[TxId], State] = decisions.state
@@ -89,18 +93,21 @@ class Ledger:
         rule = self._rules.get(type(command))
         if rule is None:
             broken(f"a command of type {type(command).__name__} has no rule")
+        if self._sagas.by_txid:
+            rule = partial(self._sagas.apply_and_clean_up, rule)
         if self._locked:
             return cast("Result", self[LockTable].apply_and_release(rule, command, term, index))
         return rule(command, term, index)
 
     def apply_all(self, commands: Sequence[Command], term: int, index: int) -> list[Result]:
         """Apply the commands of the entry at (term, index) in order, with a fast path for decision-only entries."""
-        if not self._locked and set(map(type, commands)) == {Decide}:
+        has_saga = self._sagas.by_txid and self._sagas.is_affected(commands)
+        if not (self._locked or has_saga) and set(map(type, commands)) == {Decide}:
             return cast("list[Result]", self[Decisions].decide_all(cast("Sequence[Decide]", commands), term, index))
         return [self.apply(command, term, index) for command in commands]
 
     def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
-        """Return whether applying these commands now would change only decisions and the branches' latest commits."""
+        """Return whether applying these commands now would change only decisions, latest commits and sagas' steps."""
         return not self._locked and _DECISION_COMMANDS.issuperset(map(type, commands))
 
     def change_members(self, members: Members) -> None:

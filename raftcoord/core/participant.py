@@ -49,6 +49,9 @@ __all__ = ["TABLE", "Action", "Ask", "BranchState", "Rule"]
 STOPPING: Final = "stopping"
 """The detail key of the ``unavailable`` error with which a stopping instance returns a request."""
 
+AWAITS_LATER_STEP: Final = "awaits_later_step"
+"""The detail key of the ``unavailable`` error with which a node withholds the abort of a saga's step."""
+
 FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
 LOSS_ADVICE: Final = (
     "More may be lost than is listed, so compare the whole store before you acknowledge this; see 'A store has lost "

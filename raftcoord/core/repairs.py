@@ -10,7 +10,7 @@ Every client may report damage. So only branches of recorded decisions are accep
 Why records can be deleted: to close a branch of a COMMIT, or to acknowledge its damage, also closes it in the decision,
 which is then kept permanently (tables/decisions.py). If the branch is prepared after all, it still gets COMMIT. An
 ABORT needs no record, because its branches may be aborted at any time. To close one of those counts as its
-acknowledgement, and releases the locks that the transaction holds for it.
+acknowledgement, and releases the locks that the transaction holds for it. In a saga, the earlier steps are then undone.
 
 The functions that return a Query are run like those in outcome_queries.py.
 """
@@ -35,6 +35,7 @@ from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.damages import Damage, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete
 from raftcoord.core.tables.horizon import LowerHorizon, is_lowering
+from raftcoord.core.tables.sagas import Sagas
 from raftcoord.core.tables.table import ApplyResult
 from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, NotYet, Overloaded, Unavailable
 from raftcoord.limits import ClockBounds
@@ -213,7 +214,8 @@ def _select_branches_to_close(
             )
         for name in names:
             check_has_branch(decision, name)
-            if name in decision.outstanding and is_connected(name):
+            is_undo = name in applied.ledger[Sagas].list_undos(txid)  # it delays the earlier steps
+            if name in decision.outstanding and is_connected(name) and not is_undo:
                 raise LocalProtocolError(
                     f"participant {name!r} is connected, so its branches are not lost: it gets the outcome. If it "
                     f"keeps failing, `raftcoord txn why {txid}` shows the cause. {FAILING_OUTCOME_ADVICE}"

@@ -2,13 +2,13 @@
 
 Acknowledgements are proposed in batches (``Complete``), repeatedly until they are known to be applied. Once all
 branches of a transaction that holds locks have acknowledged, the batch is proposed immediately, because others wait for
-the locks.
+the locks. So is the undo of a saga's step, for which the earlier steps wait.
 
 Each branch's latest commit is recorded too (tables/commits.py). A participant's is proposed with the batch, so every
 commit is either delivered again or covered by that record.
 
-No request waits for any of this. If an acknowledgement is lost here, the ledger still has the decision as open, so the
-outcome is delivered and acknowledged once more.
+If an acknowledgement is lost here, the ledger still has the decision as open, so the outcome is delivered and
+acknowledged once more.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Final
 from raftcoord.core.tables.commits import RecordCommit
 from raftcoord.core.tables.decisions import Complete, Result
 from raftcoord.core.tables.locks import LockTable
+from raftcoord.core.tables.sagas import Sagas
 from raftcoord.core.tables.version import LOSSES_VERSION
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import NodeBounds
@@ -47,7 +48,7 @@ class AckBatcher:
         self._timer: Timer | None = None
         self._proposing = False
         self._is_awaited = False
-        """Whether to propose the batch immediately, because it completes a transaction that holds locks."""
+        """Whether to propose the batch immediately, because it releases locks or the next undo of a saga."""
         self._is_urgent = False
         self._participant_commits: dict[str, RecordCommit] = {}
         self._resource_commits: dict[str, RecordCommit] = {}
@@ -67,6 +68,7 @@ class AckBatcher:
             del self._gathered[next(iter(self._gathered))]
         if txid in self._replica.ledger[LockTable].transactions:
             self._is_awaited |= self._gathered.get(txid, set()).issuperset(decision.outstanding)
+        self._is_awaited |= txid in self._replica.ledger[Sagas].by_txid
         becomes_urgent = is_urgent and not self._is_urgent
         self._is_urgent |= is_urgent
         if self._proposing:

@@ -10,6 +10,8 @@ If a branch answers that it cannot carry out the outcome, that is damage. It is 
 as critical, and never counts as an acknowledgement. The node continues to send the outcome, slowly and without delaying
 others, until the branch carries it out or an operator acknowledges the damage.
 
+The abort of a saga's step waits here until the ledger has the later steps' acknowledgements (core/tables/sagas.py).
+
 Nothing here needs to survive a restart. The decision stays open in the ledger, and the leader delivers it
 (recovery.py).
 """
@@ -31,6 +33,7 @@ from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.repairs import damage_limit_message
 from raftcoord.core.tables.damages import LOSS_CODE, Heuristic
 from raftcoord.core.tables.decisions import Result
+from raftcoord.core.tables.sagas import Sagas
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.completion import AckBatcher
@@ -50,6 +53,10 @@ _ABORT_AFTER_COMMIT: Final = (Verdict.ABORT, "already_committed")
 _DAMAGE_RESPONSES: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMIT}
 _RECORD_DEADLINE_MS: Final = 5_000
 
+_UNDO_POLL_MS_MIN: Final = 2
+_UNDO_POLL_MS_MAX: Final = 1_000
+"""The backoff between checks of an abort that waits for a later step (ms). It usually waits for one log entry."""
+
 
 def _is_damage(verdict: Verdict, failure: DeliveryFailure) -> bool:
     return failure.is_lost or (verdict, failure.code) in _DAMAGE_RESPONSES
@@ -58,9 +65,10 @@ def _is_damage(verdict: Verdict, failure: DeliveryFailure) -> bool:
 class _PendingDelivery:
     """The delivery of one outcome to one branch.
 
-    The request is in flight while ``session`` is set. If only ``timer`` is set, the delivery is in backoff. If neither
-    is set, it is ready to be sent, or waits for the search for its voter. ``is_searched`` is true once ``voter`` has
-    the result for the next attempt. ``is_voter_lost`` is true once the voter has left the request unanswered.
+    The request is in flight while ``session`` is set. If only ``timer`` is set, the delivery is in backoff, or waits
+    for a later step. If neither is set, it is ready to be sent, or waits for the search for its voter. ``is_searched``
+    is true once ``voter`` has the result for the next attempt. ``is_voter_lost`` is true once the voter has left the
+    request unanswered.
     """
 
     __slots__ = (
@@ -171,18 +179,23 @@ class Delivery:
         route = self._routes.get(branch)
         return route is not None and txid in route.pending
 
-    def has_room(self, branch: str, *, damaged: bool = False) -> bool:
+    def is_stalled(self, txid: TxId, branch: str) -> bool:
+        """Return whether the branch is damaged or waits for a later step, so that its delivery may never complete."""
+        ledger = self.replica.ledger
+        return ledger.damage(txid, branch) is not None or ledger[Sagas].find_awaited_step(txid, branch) is not None
+
+    def has_room(self, branch: str, *, stalled: bool = False) -> bool:
         """Return whether recovery may queue another outcome for ``branch``.
 
         Recovery may fill half of the queue. The rest is reserved for this node's own transactions.
 
-        Deliveries to damaged branches may never complete, and must not block other outcomes. They therefore count
-        towards the limit only if the new outcome is also ``damaged``.
+        Stalled deliveries must not block other outcomes. They therefore count towards the limit only if the new outcome
+        is also ``stalled``.
         """
         route = self._routes.get(branch)
         taken = self.count_pending(branch)
-        if route is not None and not damaged:
-            taken -= route.damaged
+        if route is not None and not stalled:
+            taken -= route.damaged + len(route.waiting_undos)
         return taken < self.bounds.deliveries_pending_max // 2
 
     def _on_connected(self, name: str) -> None:
@@ -205,21 +218,40 @@ class _DeliveryQueue:
         self.in_flight = 0
         self.pending: dict[TxId, _PendingDelivery] = {}
         self.damaged = 0  # number of pending outcomes that are damaged
+        self.waiting_undos: set[_PendingDelivery] = set()
 
     def add(self, txid: TxId, verdict: Verdict, on_acknowledged: OnAcknowledged | None) -> None:
         outcome = self.pending.get(txid)
         if outcome is None:
             outcome = self.pending[txid] = _PendingDelivery(txid, verdict)
-            self._ready.append(outcome)
+            self._queue_in_order(outcome)
             if len(self.pending) > self._bounds.deliveries_pending_max:
                 self._drop_oldest()
         if on_acknowledged is not None:
             outcome.on_acknowledged += (on_acknowledged,)
         self._send_ready()
 
+    def _queue_in_order(self, outcome: _PendingDelivery, polls: int = 0) -> None:
+        """Queue a new outcome, or check again later if it must wait for the undo of a later step."""
+        if self._delivery.replica.ledger[Sagas].find_awaited_step(outcome.txid, self._name) is None:
+            self.waiting_undos.discard(outcome)
+            outcome.timer = None
+            self._ready.append(outcome)
+        else:
+            self.waiting_undos.add(outcome)
+            delay_ms = backoff(polls, _UNDO_POLL_MS_MIN, _UNDO_POLL_MS_MAX)
+            outcome.timer = self._timers.call_after(delay_ms, partial(self._poll_order, outcome, polls + 1))
+
+    def _poll_order(self, outcome: _PendingDelivery, polls: int) -> None:
+        if self._is_acknowledged(outcome) or self._is_forgotten(outcome.txid):
+            self._complete_delivery(outcome)
+        else:
+            self._queue_in_order(outcome, polls)
+            self._send_ready()
+
     def on_participant_connected(self) -> None:
         for outcome in self.pending.values():
-            if outcome.session is None and outcome.timer is not None:
+            if outcome.session is None and outcome.timer is not None and outcome not in self.waiting_undos:
                 self._timers.cancel(outcome.timer)
                 self._make_ready(outcome)
         self._send_ready()
@@ -448,3 +480,4 @@ class _DeliveryQueue:
     def _remove_pending(self, outcome: _PendingDelivery) -> None:
         del self.pending[outcome.txid]
         self.damaged -= outcome.is_damaged
+        self.waiting_undos.discard(outcome)

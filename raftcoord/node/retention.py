@@ -10,6 +10,9 @@ such heartbeat is an election timeout old.
 All nodes delete forgotten decisions at the same moment, and neither send nor answer anything while they do. So the
 horizon moves in small steps that forget few decisions each.
 
+The horizon does not pass an unfinished saga (core/tables/sagas.py). The leader aborts such a saga if it is undecided,
+because its coordinator is gone.
+
 After a recovery, the horizon does not move until one retention has passed. During that time, an operator can record the
 outcomes that were lost (core/tables/lost_range.py).
 """
@@ -20,14 +23,17 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from raftcoord._internal.abort_reasons import presumed_abort_reason
 from raftcoord._internal.env import Env
+from raftcoord.core.outcome_queries import abort_command
 from raftcoord.core.releases import highest_common_version
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.sagas import Sagas
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import RaiseVersion
-from raftcoord.errors import RaftcoordError
+from raftcoord.core.tables.version import NEWEST, RaiseVersion
+from raftcoord.errors import AbortCause, RaftcoordError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.replication import ReplicatedLedger, try_propose
@@ -66,13 +72,15 @@ class ClusterIdProposer:
         self._timers = timers
         self._env = env
         self._proposing = False
+        self.version_max = NEWEST
+        """The highest version of a new cluster. The simulator lowers it, and raises the version later."""
         replica.on_leader_change.append(self._propose)
 
     def _propose(self) -> None:
         if self._replica.ledger.cluster or not self._replica.is_leader or self._proposing:
             return
         cluster = f"{self._env.rng.getrandbits(64):016x}"
-        newest = highest_common_version(self._replica.releases().values())
+        newest = min(self.version_max, highest_common_version(self._replica.releases().values()))
         if newest > self._replica.ledger.version:
             # This is in the same log entry as the id, so a cluster that has an id also has its version.
             _propose(self._replica, self._timers, RaiseVersion(newest), lambda ok: None)
@@ -125,8 +133,29 @@ class HorizonAdvancer:
                 self._env.clocks.spread_ms_max // 1000,
             )
             return
-        self._goal_ms = self._compute_target_ms()
+        self._goal_ms = self._stop_at_sagas(self._compute_target_ms())
         self._advance_horizon()
+
+    def _stop_at_sagas(self, target_ms: int) -> int:
+        """Abort the undecided sagas before ``target_ms``, and return how far the horizon can move."""
+        ledger = self._replica.ledger
+        unfinished = ledger[Sagas].list_unfinished(target_ms)
+        if not unfinished:
+            return target_ms
+        reason = presumed_abort_reason("the leader")
+        for txid in unfinished:
+            if ledger.decision(txid) is None:
+                abort = abort_command(self._replica, txid, reason, AbortCause.DECIDED_ELSEWHERE, self._env.wall_ms())
+                _propose(self._replica, self._timers, abort, lambda ok: None)
+        oldest = unfinished[0]
+        if ledger.decision(oldest) is not None:
+            log.warning(
+                "saga %s is not undone, so no later transaction is forgotten and the ledger grows; see "
+                "`raftcoord txn why %s`",
+                oldest,
+                oldest,
+            )
+        return oldest.ms
 
     def _advance_horizon(self) -> None:
         """Move the horizon one step towards its target.

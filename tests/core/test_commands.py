@@ -20,6 +20,7 @@ from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, Release, Renew
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.participants import Bind
+from raftcoord.core.tables.sagas import BeginStep
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.ticket_keys import SetTicketKeys
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
@@ -59,6 +60,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Expire, st.lists(st.tuples(identities, times), max_size=4).map(tuple)),
     st.builds(Break, texts, texts, times),
     st.builds(RecordCommit, texts, moments, txids),
+    st.builds(BeginStep, txids, texts, times),
     st.builds(ChooseOutcome, txids, texts, st.sampled_from(Verdict), texts, times),
 )
 names = st.integers(0, (1 << 64) - 1)
@@ -98,6 +100,7 @@ def test_command_type_codes_are_stable() -> None:
         (26, Keep),
         (27, RecordCommit),
         (28, ChooseOutcome),
+        (30, BeginStep),
     ]
     assert msgpack.packb(FORMAT) == b"\x01"
 

@@ -19,6 +19,7 @@ from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome,
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.participants import Bind
+from raftcoord.core.tables.sagas import BeginStep
 from raftcoord.core.tables.table import Changes, Command
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.errors import Halt
@@ -56,6 +57,7 @@ lowers = st.builds(
 damages = st.builds(Heuristic, txids, st.sampled_from("ab"), st.sampled_from(["by hand", f"{LOSS_CODE}it"]), st.just(5))
 choices = st.builds(ChooseOutcome, txids, st.sampled_from("ab"), verdicts, st.just("ops"), st.just(6))
 latest = st.builds(RecordCommit, st.sampled_from("ab"), st.sampled_from([0, 9]), txids)
+begins = st.builds(BeginStep, txids, st.sampled_from("abc"), st.sampled_from([1, 2]))
 seen = st.builds(Acknowledge, txids, st.sampled_from("ab"), st.sampled_from(["ops", ""]), st.just(6))
 pairs = st.lists(st.tuples(txids, branches), max_size=2).map(tuple)
 closes = st.builds(Close, pairs, st.just("ops"), st.just("gone"), st.just(7))
@@ -77,6 +79,7 @@ busy = st.one_of(
     binds,
     choices,
     latest,
+    begins,
 )
 """Commands that interact with each other, in realistic proportions."""
 

@@ -68,10 +68,12 @@ async def connected(kind: Any = AsyncClient, **script: Any) -> AsyncIterator[Wor
     [(Client, "submit", False), (AsyncClient, "submit", True), (Client, "saga", False)],
 )
 async def test_submit_commits_at_the_majority(kind: Any, method: str, is_own_txid: bool) -> None:
-    async with connected(kind) as world:
-        world.first.consensus.held = True
+    async with connected(kind, prepare=SILENCE) as world:
         txid = TxId.new() if is_own_txid else None
         running = world.start(getattr(world.client, method), {"bank": 1}, txid=txid, timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        world.first.consensus.held = True
+        world.bank.speak(YES)
         await async_until(lambda: world.first.proposed(Decide))
         world.isolate()
         outcome = await running
@@ -140,15 +142,28 @@ async def test_moved_submit_waits_for_its_duplicate() -> None:
 
 
 async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() -> None:
+    async with connected() as world:
+        card = await Bank("card", prepare=SILENCE).join(world.first, world.second)
+        running = world.start(world.client.saga, {"bank": 1, "card": 2}, wait="completed", timeout=LONG_S)
+        await async_until(lambda: card.silent)
+        world.isolate()
+        card.speak([int(VoteKind.NO), "declined", "voted-no", None])
+        outcome = await running
+        assert (outcome.cause, outcome.branch, outcome.reason) == (AbortCause.VOTED_NO, "card", "declined")
+        assert [method for method, _ in world.bank.heard][:2] == ["prepare", "abort"]
+
+
+async def test_saga_that_cannot_record_its_next_step_aborts_at_the_majority() -> None:
     async with connected(prepare=SILENCE) as world:
-        await Bank("card", prepare=[int(VoteKind.NO), "declined", "voted-no", None]).join(world.first, world.second)
+        card = await Bank("card").join(world.first, world.second)
         running = world.start(world.client.saga, {"bank": 1, "card": 2}, wait="completed", timeout=LONG_S)
         await async_until(lambda: world.bank.silent)
         world.isolate()
         world.bank.speak(YES)
         outcome = await running
-        assert (outcome.cause, outcome.branch, outcome.reason) == (AbortCause.VOTED_NO, "card", "declined")
-        assert [method for method, _ in world.bank.heard][:2] == ["prepare", "abort"]
+        assert outcome.cause is AbortCause.UNAVAILABLE
+        assert "abort" in world.bank.told(outcome.txid)
+        assert ("prepare", outcome.txid) not in card.heard
 
 
 @pytest.mark.parametrize("obstacle", ["absent participant", "overload"])

@@ -266,14 +266,17 @@ async def test_committed_txid_with_changed_payloads_warns_against_a_new_txid() -
             await client.submit(BOOKING | {"bank": 70}, txid=outcome.txid)
 
 
-async def test_absent_step_does_not_delay_the_earlier_undos() -> None:
-    async with open_shop() as (client, _, seats, bank):
+async def test_step_that_is_lost_during_its_work_delays_the_earlier_undos() -> None:
+    async with open_shop() as (client, nodes, seats, bank):
         bank.script["prepare"] = SILENCE
         call = asyncio.ensure_future(client.saga(BOOKING, timeout=600))
         await async_until(lambda: bank.silent)
         bank.leave()
-        async with asyncio.timeout(10):
-            await seats.hears("abort", (await call).txid)
+        txid = (await call).txid
+        await asyncio.sleep(5)
+        assert seats.told(txid) == []
+        await bank.join(*nodes)
+        await seats.hears("abort", txid)
 
 
 async def test_key_releases_every_attempt_of_a_loop_around_txid_for() -> None:

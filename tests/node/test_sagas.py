@@ -10,6 +10,7 @@ import pytest
 from raftcoord import limits
 from raftcoord.api.explain import explain_transaction
 from raftcoord.api.tracing import TRACE, StepKind
+from raftcoord.core.tables.version import SAGA_ORDER_VERSION, ClusterVersion
 from raftcoord.types import State, TxId
 from tests.node.world import NO, SILENCE, YES, Bank, Caller, Served, new_txid, serving_one
 from tests.support.until import async_until
@@ -78,8 +79,9 @@ async def test_wait_completed_returns_after_all_undos() -> None:
         assert (a.told(txid), b.told(txid)) == (["abort"], ["abort"])
 
 
-async def test_hung_undo_blocks_others_only_until_deadline() -> None:
+async def test_hung_undo_blocks_others_only_until_deadline_in_an_older_cluster() -> None:
     async with serving_one() as served:
+        served.consensus.ledger[ClusterVersion].number = SAGA_ORDER_VERSION - 1
         a, b, _ = await banks(served, a=YES, b=YES, c=NO)
         b.script["abort"] = SILENCE
         client, txid = await Caller.of(served), new_txid()

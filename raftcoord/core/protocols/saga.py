@@ -7,10 +7,10 @@ two more rules:
 
 - A step gets its prepare request after all earlier ones have voted yes, and the first one when the participants of all
   steps are connected. So no work is done and undone because a participant is down.
-- An abort goes to the last step first, and to each other step after the next one has acknowledged. At the deadline it
-  goes to all remaining steps at once, because a participant that waits longer asks for the outcome itself.
+- An abort goes to the last step first, and to each other step after the next one has acknowledged. At the deadline the
+  coordinator hands all remaining steps to the node's delivery, and ends.
 
-The reverse order is best effort: it ends if the node that runs the saga stops. Nothing may depend on it.
+From then on, and after a crash, the ledger keeps the order (tables/sagas.py). Below SAGA_ORDER_VERSION nothing does.
 """
 
 from __future__ import annotations

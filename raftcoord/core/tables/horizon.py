@@ -36,7 +36,10 @@ The record is created as already acknowledged.
 
 
 class AdvanceHorizon(NamedTuple):
-    """Move the horizon to ``before_ms`` (Unix time, ms), and forget the finished transactions before it."""
+    """Move the horizon to ``before_ms`` (Unix time, ms), and forget the finished transactions before it.
+
+    The horizon stops at an unfinished saga (sagas.py).
+    """
 
     before_ms: int
 
@@ -110,11 +113,12 @@ class Horizon(Table):
         ledger[Decisions].bound = horizon_bound(self.ms)
 
     def _advance(self, command: AdvanceHorizon, term: int, index: int) -> ApplyResult:
-        if command.before_ms <= self.ms:
+        before_ms = min(table.limit_horizon(command.before_ms) for table in self.ledger)
+        if before_ms <= self.ms:
             return UNCHANGED
-        self.ms = self.pending.fields["horizon_ms"] = command.before_ms
+        self.ms = self.pending.fields["horizon_ms"] = before_ms
         for table in self.ledger:
-            table.forget_before(horizon_bound(command.before_ms))
+            table.forget_before(horizon_bound(before_ms))
         return CHANGED
 
     def _lower(self, command: LowerHorizon, term: int, index: int) -> ApplyResult:

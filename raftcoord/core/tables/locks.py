@@ -618,7 +618,7 @@ class LockTable(Table):
             command = command._replace(branches=tuple(named)[: limits.BRANCHES_MAX])
         result = rule(command, term, index)
         decisions, gone = self.ledger[Decisions], list[Ticket]()
-        for txid in tuple(self.transactions) if type(command) is AdvanceHorizon else _affected_txids(command):
+        for txid in tuple(self.transactions) if type(command) is AdvanceHorizon else affected_txids(command):
             if txid not in self.transactions:
                 continue
             ticket = self._transaction_ticket(txid)
@@ -873,7 +873,7 @@ class LockTable(Table):
     }
 
 
-def _affected_txids(command: Command) -> Iterable[TxId]:
+def affected_txids(command: Command) -> Iterable[TxId]:
     """Return the transactions that ``command`` may decide or complete."""
     match command:
         case Decide(txid) | RecordLostOutcome(txid):

@@ -321,6 +321,10 @@ class Table:
     def on_stored(self, change: TableChange) -> None:
         """Notify the table that ``change`` is on disk and visible through ``TableContent.older``."""
 
+    def limit_horizon(self, before_ms: int) -> int:
+        """Return how far the horizon may move towards ``before_ms`` (Unix time, ms)."""
+        return before_ms
+
     def forget_before(self, bound: bytes) -> None:
         """Drop finished records with txids below ``bound``, the new horizon."""
 

@@ -54,6 +54,9 @@ SHARED_KEYS_VERSION: Final = 7
 LOSSES_VERSION: Final = 8
 """The first cluster version in which the ledger has each branch's latest commits, and keeps its losses."""
 
+SAGA_ORDER_VERSION: Final = 8
+"""The first cluster version in which the ledger has the steps of a saga, and keeps the order of their undos."""
+
 _DEFAULT_VERSION: Final = 3
 """The default version of a ledger that stores none. This value must never change."""
 

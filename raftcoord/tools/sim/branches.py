@@ -44,6 +44,8 @@ class BranchChecker(DurabilityChecker):
         """Participant calls that the program has abandoned. These branches may abort before the decision."""
         self.sagas = False
         """Whether clients submit sagas. Saga steps run sequentially, and no step begins after the decision."""
+        self.unordered: set[TxId] = set()
+        """Sagas that a node has started below SAGA_ORDER_VERSION, whose undos can run in any order."""
         self.locking: frozenset[str] = frozenset()
         """Participants that lock the accounts in a payload from the yes vote until the outcome."""
         self.locks: dict[TxId, frozenset[str]] = {}
@@ -178,6 +180,8 @@ class BranchChecker(DurabilityChecker):
                 self._asked.setdefault(request.txid, set()).add(name)
                 if self.sagas:
                     self._check_saga_order(name, request.txid)
+            elif self.sagas and isinstance(request, Abort):
+                self._check_undo_order(name, request.txid)
 
     def on_prepare_sent(self, node: str, txid: TxId, step: str, known: bool) -> None:
         """Check that only one node coordinates the transaction, and that no saga step starts after the decision.
@@ -203,6 +207,22 @@ class BranchChecker(DurabilityChecker):
         for step in before:
             done = self._votes.get((txid, step)) in (VoteKind.YES, VoteKind.READ_ONLY)
             self.require(done, "in turn", f"{name} is to do its step, and {step} has not done the one before", txid)
+
+    def _check_undo_order(self, name: str, txid: TxId) -> None:
+        """Check that no later step is still done when participant ``name`` receives its abort."""
+        steps = () if txid in self.reused or txid in self.unordered else self.submitted.get(txid, ())
+        if name not in steps or txid not in self._in_doubt[name]:
+            return
+        for step in steps[steps.index(name) + 1 :]:
+            is_undone = txid not in self._in_doubt[step]
+            self.require(is_undone, "in reverse", f"{name} is to undo its step, and the later {step} has not", txid)
+
+    def _check_late_step(self, name: str, txid: TxId) -> None:
+        """Check that no earlier step is already undone when participant ``name`` does its own."""
+        steps = () if txid in self.reused or txid in self.unordered else self.submitted.get(txid, ())
+        for step in steps[: steps.index(name)] if name in steps else ():
+            is_undone = self._ended.get((txid, step)) is Verdict.ABORT and self._votes[txid, step] is VoteKind.YES
+            self.require(not is_undone, "in reverse", f"{name} does its step after the undo of {step}", txid)
 
     def on_failed_batch(self, name: str, batch: Sequence[Request]) -> None:
         """Mark a failed batch's commit and abort requests as unconfirmed: each may or may not have taken effect."""
@@ -231,6 +251,8 @@ class BranchChecker(DurabilityChecker):
                         )
                         is_late = (txid, name) in self._completed
                         self.require(not is_late, "applied", f"{name} prepares after a wait for completion", txid)
+                        if self.sagas:
+                            self._check_late_step(name, txid)
                         doubts.add(txid)
                     if self._votes.get((txid, name)) is not VoteKind.YES:
                         self._votes[txid, name] = kind

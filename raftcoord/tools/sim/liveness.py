@@ -18,6 +18,7 @@ from raftcoord.tools.sim import malformed_peers
 from raftcoord.tools.sim.database_world import DatabaseWorld
 from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.lock_programs import LockPrograms
+from raftcoord.tools.sim.models import SagasModel
 from raftcoord.tools.sim.nemesis import Nemesis
 from raftcoord.tools.sim.workload import Workload
 from raftcoord.tools.sim.world import World
@@ -118,6 +119,9 @@ class LivenessCheck:
         opened = [txid for txid in opened if txid not in self._invariants.committed_unprepared]
         if opened:
             return f"{min(opened)} is decided and not complete"
+        for txid in self._invariants.ledger_model[SagasModel].steps:
+            if txid in model.decided:
+                return f"the saga {txid} is aborted and not undone"
         for name, service in world.network.services.items():
             if left := service.describe_pending_work():
                 return f"{name} {left}"

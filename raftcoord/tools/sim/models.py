@@ -28,6 +28,7 @@ from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, LockTable,
 from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
+from raftcoord.core.tables.sagas import BeginStep, Sagas
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.ticket_keys import SetTicketKeys
 from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, LOSSES_VERSION, RaiseVersion
@@ -288,10 +289,12 @@ class HorizonModel(TableModel):
     def apply(self, command: Command, term: int, index: int) -> None:
         """Apply AdvanceHorizon or LowerHorizon, and update the decision and damage models to match."""
         match command:
-            case AdvanceHorizon() if command.before_ms > self.horizon_ms:
-                self.retirements += 1
-                self._moves.append((index, command.before_ms))
-                self.models[DamagesModel].drop_settled_before(command.before_ms)
+            case AdvanceHorizon(wanted_ms):
+                before_ms = min([wanted_ms, *(txid.ms for txid in self.models[SagasModel].steps)])
+                if before_ms > self.horizon_ms:
+                    self.retirements += 1
+                    self._moves.append((index, before_ms))
+                    self.models[DamagesModel].drop_settled_before(before_ms)
             case LowerHorizon(was_ms, horizon_ms, who, at_ms):
                 is_lower = was_ms == self.horizon_ms > horizon_ms
                 if is_lower and self.models[DecisionsModel].drop_decisions_in_range(horizon_ms, was_ms, index):
@@ -352,6 +355,8 @@ class DecisionsModel(TableModel):
                 forgets_ms = self.models[HorizonModel].horizon_ms
                 if (txid not in self.decided or txid in self.lost) and txid.ms >= forgets_ms:
                     asked = self.models[LocksModel].possibly_prepared(txid) if verdict is Verdict.ABORT else frozenset()
+                    if verdict is Verdict.ABORT:
+                        asked = asked.union(self.models[SagasModel].steps.get(txid, ()))
                     made = self.decided[txid] = ModelDecision(verdict, asked.union(branches), term, index)
                     if made.branches:
                         self.outstanding[txid] = set(made.branches)
@@ -656,6 +661,34 @@ class LocksModel(TableModel):
         table = ledger[LockTable]
         tickets = {(each.lease, each.number): (each.token, bool(each.why), each.is_kept) for each in table}
         return tickets, {lease.id: lease.renewed for lease in table.leases.values()}, table.number
+
+
+class SagasModel(TableModel):
+    """Models the begun steps of the sagas that are undecided or not yet undone, and their coordinators."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.steps: dict[TxId, list[str]] = {}
+        self._coordinators: dict[TxId, set[int]] = {}
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        decisions = self.models[DecisionsModel]
+        if isinstance(command, BeginStep) and decisions.state_at(command.txid) is State.UNDECIDED:
+            steps = self.steps.setdefault(command.txid, [])
+            if command.step not in steps:
+                steps.append(command.step)
+            self._coordinators.setdefault(command.txid, set()).add(command.coordinator)
+        for txid in list(self.steps):
+            state = decisions.state_at(txid)
+            if state is State.COMMITTED or (state is State.ABORTED and not decisions.open_branches(txid)):
+                del self.steps[txid], self._coordinators[txid]
+
+    def expected_contents(self) -> Any:
+        only = {txid: min(numbers) if len(numbers) == 1 else 0 for txid, numbers in self._coordinators.items()}
+        return {txid: (steps, only[txid]) for txid, steps in self.steps.items()}
+
+    def read_contents(self, ledger: Ledger) -> Any:
+        return {txid: (list(saga.steps), saga.coordinator) for txid, saga in ledger[Sagas].by_txid.items()}
 
 
 class LedgerModel:

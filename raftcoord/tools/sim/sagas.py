@@ -1,7 +1,8 @@
 """Sagas in the simulator: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.sagas:settings``.
 
 Each saga transfers money from one bank to others, step by step. A bank changes its account immediately, and changes it
-back if the saga is aborted. The amounts for the other banks come from the result of the first step.
+back if the saga is aborted. The amounts for the other banks come from the result of the first step. Some
+undos fail a few times, so that the earlier ones could overtake them.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import json
 import random
 import sqlite3
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,7 +18,7 @@ from typing import Any, Final
 
 from raftcoord._internal.env import Env
 from raftcoord.core import participant as table
-from raftcoord.core.participant import TABLE, Action, Ask, BranchState
+from raftcoord.core.participant import TABLE, Action, Ask, BranchState, ParticipantFailed
 from raftcoord.participants.interface import AlreadyCommitted, NotPrepared, Participant
 from raftcoord.tools.sim.simulation import Settings
 from raftcoord.types import Payload, TxId, Vote
@@ -26,6 +28,9 @@ __all__ = ["settings"]
 _ACCOUNTS: Final = tuple(f"s{number}" for number in range(3))
 _OPENING_BALANCE: Final = 300
 """The opening balance is low, so that a bank sometimes refuses a step."""
+
+_REFUSED_SHARE: Final = 0.5
+"""The share of the sagas with three steps whose last step is invalid, so that two are undone."""
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS accounts (name TEXT PRIMARY KEY, amount INTEGER);
@@ -41,6 +46,7 @@ class SteppingBank(Participant):
         directory.mkdir(parents=True, exist_ok=True)
         self._db = sqlite3.connect(directory / "stepping.db", isolation_level=None, check_same_thread=False)
         self._db.executescript(_SCHEMA)
+        self._failed_undos: Counter[TxId] = Counter()
         self._set_default("identity", env.rng.randbytes(16).hex())
         self._db.executemany(
             "INSERT OR IGNORE INTO accounts VALUES (?, ?)", [(name, _OPENING_BALANCE) for name in _ACCOUNTS]
@@ -92,6 +98,9 @@ class SteppingBank(Participant):
         action = TABLE[state, Ask.ABORT].action
         if action is Action.ALREADY_COMMITTED:
             raise AlreadyCommitted(table.already_committed_message(txid))
+        if action is Action.UNDO and self._failed_undos[txid] < payload.get("undo_failures", 0):
+            self._failed_undos[txid] += 1
+            raise ParticipantFailed("the undo has failed")
         with self._transaction():
             if action is Action.UNDO:
                 self._adjust_balance(payload["name"], -payload["amount"])
@@ -136,13 +145,18 @@ class SteppingBank(Participant):
 
 
 def steps(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
-    """Generate the steps of a transfer between two banks, sometimes with a no-op step at a third bank in between."""
-    chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 3))))
+    """Generate the steps of a transfer between two banks, often with a no-op step at a third bank in between.
+
+    If there are three steps, the second one's undo may fail at first, and the last one may be refused.
+    """
+    chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 3))))
     amount = rng.randrange(1, 120)
     first, *middle, last = chosen
     made: dict[str, Payload] = {first: {"name": rng.choice(_ACCOUNTS), "amount": -amount}}
     for bank in middle:
-        made[bank] = {"name": rng.choice(_ACCOUNTS), "amount": 0}
+        made[bank] = {"name": rng.choice(_ACCOUNTS), "amount": 0, "undo_failures": rng.choice((0, 2, 6))}
+    if middle and rng.random() < _REFUSED_SHARE:
+        return {**made, last: "refuse"}
     return {**made, last: {"name": rng.choice(_ACCOUNTS), "amount": {"$result": f"{first}.moved"}}}
 
 
@@ -159,5 +173,6 @@ settings: Final = Settings(
     payloads=steps,
     audit=audit,
     sagas=True,
+    upgrades=0.3,
     databases=0.0,
 )

@@ -82,7 +82,7 @@ class NodeObserver:
 
         def check_submit(txid: TxId) -> None:
             known = txid in node.transactions.running or consensus.ledger.decision(txid) is not None
-            watcher.on_transaction_started(name, txid, known)
+            watcher.on_transaction_started(name, txid, known, consensus.ledger.version)
 
         self._handlers: dict[type, Callable[[Any], None]] = {
             Turned: check_step,

@@ -8,6 +8,8 @@ from raftcoord.core.participant import BranchState
 from raftcoord.core.protocols.results import resolve_references
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import Ballot, BallotEvent, SendPrepare
+from raftcoord.node.delivery import _DeliveryQueue
+from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.tools.sim.sagas import SteppingBank
 from tests.consensus.injected_bugs import Plant, replacing
@@ -29,8 +31,18 @@ def _abort_without_undo(self: Any, txid: Any) -> None:
     self._store_branch(txid, BranchState.ABORTED)
 
 
+def _queue_at_once(self: Any, outcome: Any, polls: int = 0) -> None:
+    self._ready.append(outcome)
+
+
+def _answer_at_once(self: Any, txid: Any, branch: str, status: Any) -> Any:
+    return status
+
+
 PLANTS: dict[str, Plant] = {
     "all steps are begun at once": replacing((Saga, "_prepare_next_step", _prepare_all_steps)),
     "a saga goes on after its abort": replacing((RunningTransaction, "_build_step_payload", _continue_after_abort)),
     "a step is not taken back": replacing((SteppingBank, "abort", _abort_without_undo)),
+    "a node delivers undos in any order": replacing((_DeliveryQueue, "_queue_in_order", _queue_at_once)),
+    "a step that asks is undone at once": replacing((RequestHandlers, "_withhold_early_abort", _answer_at_once)),
 }
