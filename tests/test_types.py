@@ -213,4 +213,4 @@ def test_vote_copies_keep_all_fields() -> None:
     assert Vote.yes(1)._replace(reason="x") == Vote(VoteKind.YES, "x", 1)
     no = Vote.no("busy", "full", cause=AbortCause.UNAVAILABLE)
     for same in (no._replace(), copy.deepcopy(no), Vote(**no._asdict())):
-        assert tuple(same) == (VoteKind.NO, "[full] busy", None, AbortCause.UNAVAILABLE, "full")
+        assert tuple(same) == (VoteKind.NO, "busy", None, AbortCause.UNAVAILABLE, "full")

@@ -14,6 +14,7 @@ class Proposal(NamedTuple):
     cause: str | None = None
     branch: str | None = None
     code: str | None = None
+    results: dict[str, Any] | None = None
 
 
 class HandOver(NamedTuple):

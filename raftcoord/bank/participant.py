@@ -20,7 +20,7 @@ from raftcoord.bank.locks import Locks
 from raftcoord.bank.operations import AccountOperation, PayloadRefused
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, TABLE, Action, Ask, BranchState
-from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
+from raftcoord.errors import INVALID_PAYLOAD_CODE, LocalProtocolError, RaftcoordError, StorageError, broken
 from raftcoord.participants import votes
 from raftcoord.participants.clusters import SeveralClusters, describe_cluster
 from raftcoord.participants.history import StoreHistory
@@ -357,7 +357,7 @@ class SqliteParticipant(SeveralClusters):
         try:
             parsed = operations.parse(request.payload, self._file.stored_name)
         except PayloadRefused as refused:
-            self._reply(request, Vote.no(str(refused)))
+            self._reply(request, Vote.no(str(refused), INVALID_PAYLOAD_CODE))
             return
         digest = hashlib.blake2b(msgpack.packb(parsed), digest_size=16).digest()
         if action is Action.VOTE_AGAIN:

@@ -14,7 +14,6 @@ from copy import deepcopy
 from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord.api import fields
-from raftcoord.client.keys import SubmitKey
 from raftcoord.client.locks import ClientLocks
 from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.deadlines import validate_attempts
@@ -28,8 +27,8 @@ CONCURRENCY_MAX: Final = 1000
 
 Submittable = Mapping[str, Payload] | list[Mapping[str, Payload]]
 """The payloads for ``submit``, or a list of saga steps."""
-Name = TxId | str | tuple[str, int] | None
-"""A txid, or a key and its ``created_ms``."""
+Name = TxId | str | tuple[str, int | None] | None
+"""A txid, or a key and its ``created_ms`` or None."""
 Transactions = Iterable[Submittable | tuple[Name, Submittable] | tuple[Name, Mapping[str, Payload], Sequence[str]]]
 
 
@@ -50,7 +49,14 @@ class BatchSubmitter:
     """Submits transactions, at most ``concurrency`` at a time."""
 
     def __init__(
-        self, client: Submitter, locks: ClientLocks, concurrency: int, timeout: float, wait: str, attempts: int | None
+        self,
+        client: Submitter,
+        locks: ClientLocks,
+        concurrency: int,
+        timeout: float,
+        wait: str,
+        attempts: int | None,
+        results: bool,
     ) -> None:
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
             raise LocalProtocolError(
@@ -62,6 +68,7 @@ class BatchSubmitter:
         self._timeout = fields.validate_seconds(timeout)
         self._wait = fields.WAIT.give(wait)
         self._attempts = None if attempts is None else validate_attempts(attempts)
+        self._wants_results = fields.FLAG.give(results)
 
     async def results(self, transactions: Transactions) -> AsyncIterator[Outcome | NoOutcome]:
         """Yield the results in input order, for AsyncClient."""
@@ -127,8 +134,12 @@ class BatchSubmitter:
             # Options are passed only if they are used, because a subclass's ``submit`` may not accept them.
             if self._attempts is not None:
                 named["attempts"] = self._attempts
+            if self._wants_results:
+                named["results"] = True
             if isinstance(txid, tuple) and len(txid) == 2:
-                named["key"], named["created_ms"] = SubmitKey.validate(*txid)
+                named["key"], named["created_ms"] = txid
+                if named["key"] is None:
+                    raise LocalProtocolError("the pair (key, created_ms) needs a key; created_ms may be None")
                 txid = None
             return await submit(payloads, txid=txid, timeout=self._timeout, wait=self._wait, **named)
         except RaftcoordError as error:

@@ -25,7 +25,7 @@ from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.decisions import DECIDE_NUMBER, Decide
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.table import Command, unreadable_entry_error
-from raftcoord.core.tables.version import KEPT_LOCKS_VERSION, NEWEST, OLDEST
+from raftcoord.core.tables.version import KEPT_LOCKS_VERSION, NEWEST, OLDEST, RESULTS_VERSION
 from raftcoord.errors import LocalProtocolError, NotYet, check
 
 FORMAT: Final = 1
@@ -55,6 +55,8 @@ def check_version(command: Command, version: int) -> None:
     since = MIN_VERSION_BY_COMMAND.get(type(command), 0)
     if type(command) is Acquire and command.txid is not None:
         since = KEPT_LOCKS_VERSION
+    elif type(command) is Decide and command.results is not None:
+        since = RESULTS_VERSION
     if since > version:
         raise NotYet(
             f"this needs version {since} of the cluster, which has {version}; nothing was attempted. "

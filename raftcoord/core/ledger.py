@@ -19,10 +19,12 @@ from raftcoord.core.tables.damages import Damage, Damages
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, Decisions, Result
 from raftcoord.core.tables.horizon import Horizon
+from raftcoord.core.tables.key_times import BindKey, KeyTimes
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import ClusterMembers, Members
 from raftcoord.core.tables.participants import Binding, Participants
+from raftcoord.core.tables.results import Results
 from raftcoord.core.tables.sagas import BeginStep, Sagas
 from raftcoord.core.tables.table import EMPTY, Changes, Command, Table, TableContent
 from raftcoord.core.tables.ticket_keys import SetTicketKeys
@@ -44,11 +46,13 @@ TABLES: Final[tuple[type[Table], ...]] = (
     AuditLog,
     ClusterVersion,
     Commits,
+    KeyTimes,
+    Results,
     Sagas,
 )
 """All tables in construction order. A table's constructor may use the tables before it."""
 
-_DECISION_COMMANDS: Final = frozenset({Decide, Complete, RecordCommit, BeginStep})
+_DECISION_COMMANDS: Final = frozenset({Decide, Complete, RecordCommit, BindKey, BeginStep})
 _NO_STORED_TABLES: Final[Mapping[str, TableContent]] = {}
 
 
@@ -107,7 +111,7 @@ class Ledger:
         return [self.apply(command, term, index) for command in commands]
 
     def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
-        """Return whether applying these commands now would change only decisions, latest commits and sagas' steps."""
+        """Return whether applying these commands now would change only decisions, and what is recorded for each."""
         return not self._locked and _DECISION_COMMANDS.issuperset(map(type, commands))
 
     def change_members(self, members: Members) -> None:

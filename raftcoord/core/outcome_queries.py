@@ -46,6 +46,7 @@ from raftcoord.errors import (
     Unavailable,
     extract_code,
     parse_abort_cause,
+    remove_code_prefix,
 )
 from raftcoord.limits import ClockBounds
 from raftcoord.types import State, TxId, TxnStatus, Verdict, fast_constructor
@@ -104,7 +105,10 @@ Query = Generator[ReadBarrier | Propose, Any, _T]
 
 def status_of_decision(decision: Decision) -> TxnStatus:
     cause, code = (None, None) if decision.verdict else cause_and_code(decision)
-    return _make_status((decision.state, decision.reason, decision.branch, decision.term, decision.index, cause, code))
+    reason = remove_code_prefix(decision.reason, code) if code else decision.reason
+    return _make_status(
+        (decision.state, reason, decision.branch, decision.term, decision.index, cause, code, None, None)
+    )
 
 
 def cause_and_code(abort: Decision) -> tuple[AbortCause, str | None]:

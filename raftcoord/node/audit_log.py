@@ -76,6 +76,17 @@ def _format_raise_version(_: Any, result: Any, ledger: Ledger) -> str:
     return f"version of the cluster raised from {was} to {version}" if was < version else ""
 
 
+def _format_rebind_keys(request: Any, result: Any, ledger: Ledger) -> str:
+    if not request.keys:
+        return ""
+    first = f"the first has the digest {request.keys[0].digest} and the time {result['times_ms'][0]}"
+    return _unless_logged(f"keys bound to a new time: {len(request.keys)}; {first}", ledger)
+
+
+def _format_allow_keys(_: Any, result: Any, ledger: Ledger) -> str:
+    return f"new keys without a time allowed after the {result['ended']}" if result["ended"] else ""
+
+
 def _format_member_change(request: Any, result: Any, ledger: Ledger) -> str:
     """Return the audit log text for a membership change, or "" if the change is already logged.
 
@@ -100,6 +111,8 @@ _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str
     operations.CHANGE_MEMBERS: _format_member_change,
     operations.LOWER_HORIZON: _format_lower_horizon,
     operations.RAISE_VERSION: _format_raise_version,
+    operations.REBIND_KEYS: _format_rebind_keys,
+    operations.ALLOW_KEYS: _format_allow_keys,
     operations.REPLACE_PARTICIPANT: _format_replace,
     operations.FORGET_PARTICIPANT: lambda request, *_: f"participant {request.name} forgotten",
     operations.BREAK_LOCK: lambda request, was_held, _: f"lock {request.name!r} broken" if was_held else "",

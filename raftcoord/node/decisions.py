@@ -19,6 +19,7 @@ from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord._internal.env import Env
 from raftcoord.api import fields, operations
+from raftcoord.api.results import pack_results
 from raftcoord.api.times import DurationHistogram
 from raftcoord.core import outcome_queries
 from raftcoord.core.ledger import Ledger
@@ -33,6 +34,7 @@ from raftcoord.errors import (
     Overloaded,
     RaftcoordError,
     Unavailable,
+    prefix_with_code,
 )
 from raftcoord.node import callers
 from raftcoord.node.callers import Caller, OnAnswer
@@ -143,6 +145,8 @@ class DecideHandler:
         """
         if request.verdict is Verdict.COMMIT and (request.reason or request.cause or request.branch or request.code):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
+        if request.verdict is Verdict.ABORT and request.results is not None:
+            raise LocalProtocolError("an abort cannot have results; nothing was decided; leave them out")
         if request.reason:
             request = request._replace(reason=callers.format_abort_reason(caller, request.reason))
         txid = request.txid
@@ -161,7 +165,7 @@ class DecideHandler:
         self._handlers.after_read_barrier(NOT_ATTEMPTED, propose, answer, request.timeout_ms)
 
     def _propose(self, request: operations.DecideRequest, ledger: Ledger, answer: OnAnswer) -> None:
-        txid, verdict, branches, reason, timeout_ms, cause, branch, code, digest = request
+        txid, verdict, branches, reason, timeout_ms, cause, branch, code, digest, results = request
 
         def on_result(result: Result | RaftcoordError) -> None:
             answer(self._build_response(txid, verdict, branches, result))
@@ -182,10 +186,14 @@ class DecideHandler:
         now_ms = self._env.wall_ms()
         outcome_queries.check_decidable(txid, now_ms)
         deadline = self._loop.time() + timeout_ms / 1000
-        command = make_decide((txid, verdict, branches, reason, "", now_ms, None, None, None))
+        command = make_decide((txid, verdict, branches, reason, "", now_ms, None, None, None, None))
         # Without its cause, a branch would make every abort look like a no vote (abort_reasons.infer_cause).
         if (cause or branch or code) and ledger.version >= CAUSES:
             command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
+        elif code:
+            command = command._replace(reason=prefix_with_code(reason, code)[: limits.REASON_LENGTH_MAX])
+        if results is not None:
+            command = command._replace(results=pack_results(results))
         if digest and ledger.version >= DIGESTS_VERSION:
             command = command._replace(digest=digest)
         self._pauses.propose(command, deadline, on_result)
@@ -260,5 +268,5 @@ def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[
         return None
     parsed_verdicts = map(VERDICTS.__getitem__, verdicts)
     none = repeat(None)
-    rows = zip(txids, parsed_verdicts, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none)
+    rows = zip(txids, parsed_verdicts, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none, none)
     return list(map(make_decide, rows)), shortest

@@ -23,7 +23,10 @@ _POLL_MS: Final = 50
 
 
 class CompletionWait:
-    """Calls ``respond`` once, when ``participants`` have applied ``decision``, or at ``deadline``."""
+    """Calls ``respond`` once, when ``participants`` have applied ``decision``, or at ``deadline``.
+
+    ``respond`` gets the participants that have not applied it.
+    """
 
     def __init__(
         self,
@@ -32,7 +35,7 @@ class CompletionWait:
         participants: Iterable[str],
         caller: Caller,
         deadline: float,
-        respond: Callable[[], None],
+        respond: Callable[[tuple[str, ...]], None],
     ) -> None:
         self._delivery = delivery
         self._txid = decision.txid
@@ -55,7 +58,8 @@ class CompletionWait:
             self._deliver_next()
             timers.call_after(_POLL_MS, self.poll)
         else:
-            self._respond()
+            still_open = self._delivery.replica.ledger.open_decision(self._txid)
+            self._respond((*(still_open.outstanding if still_open else ()), *self._unnamed))
 
     def _deliver_next(self) -> None:
         if self._unnamed and not self._is_delivering and self._delivery.sessions.is_connected(self._unnamed[-1]):

@@ -20,7 +20,7 @@ from math import isfinite
 from typing import Any, Final
 from uuid import UUID
 
-from raftcoord.errors import LocalProtocolError, did_you_mean
+from raftcoord.errors import INVALID_PAYLOAD_CODE, LocalProtocolError, did_you_mean
 from raftcoord.participants import ignored_keys, invalid_payloads, unknown_fields
 from raftcoord.participants.invalid_payloads import describe_type, show_name
 from raftcoord.participants.votes import VoteNo
@@ -82,10 +82,14 @@ def make_payload_reader(kind: type, *, is_lenient: bool = False) -> Callable[[Pa
     read_whole = _make_class_reader(kind, is_lenient=is_lenient, is_nested=False)
 
     def read(payload: Payload) -> Any:
-        with ignored_keys.collect() as reasons:
-            made = read_whole(payload)
+        try:
+            with ignored_keys.collect() as reasons:
+                made = read_whole(payload)
+        except VoteNo as refused:
+            refused.code = refused.code or INVALID_PAYLOAD_CODE
+            raise
         if reasons:
-            raise VoteNo(reasons[0])
+            raise VoteNo(reasons[0], INVALID_PAYLOAD_CODE)
         return made
 
     return read
@@ -269,7 +273,7 @@ def _make_nested_reader(read_whole: Callable[[Payload], Any]) -> Reader:
             with ignored_keys.collect() as reasons:
                 made = read_whole(value)
         except VoteNo as refused:
-            raise VoteNo(f"{where}: {refused}") from None
+            raise VoteNo(f"{where}: {refused}", refused.code) from None
         ignored_keys.record(f"{where}: {reason}" for reason in reasons)
         return made
 

@@ -15,7 +15,7 @@ from raftcoord._internal.sanitize import scrub_error
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases.error_descriptions import describe_error, describe_violation, remove_quoted
-from raftcoord.errors import AbortCause, prefix_with_code
+from raftcoord.errors import AbortCause, validate_code
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.types import TxId, Vote
 
@@ -36,16 +36,16 @@ class VoteNo(Exception):
     cause: AbortCause = AbortCause.VOTED_NO
 
     def __init__(self, reason: str = "", code: str | None = None, *, cause: AbortCause = AbortCause.VOTED_NO) -> None:
-        super().__init__(prefix_with_code(reason, code))
+        super().__init__(reason)
         self.cause = AbortCause(cause)
-        if code:
+        if validate_code(code):
             self.code = code
 
 
 def refusal_vote(refusal: VoteNo, participant: str) -> Vote:
     """Return the no vote for a VoteNo that one of ``participant``'s functions raised."""
     reason = str(refusal) or f"participant {participant} gave no reason"
-    vote = Vote.no(reason, cause=refusal.cause)  # the reason already begins with the code
+    vote = Vote.no(reason, cause=refusal.cause)
     return vote._replace(code=refusal.code) if isinstance(refusal.code, str) else vote
 
 

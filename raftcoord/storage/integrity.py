@@ -144,7 +144,7 @@ class IntegrityChecker:
         """Check every row of the ledger's tables in a file of format ``form``."""
         for name, rows in stored_tables(form).items():
             self._check_key_type(name, rows.columns[0])
-            if rows.many is not None:
+            if rows.is_large:
                 self._check_large_table(name, rows, reading)
                 continue
             for row in self._connection.execute(f"SELECT {', '.join(rows.columns)} FROM {name}"):

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcoord import COMMIT, Client, TxId, testing, txid_for
+from raftcoord import COMMIT, Client, testing, txid_for
 from raftcoord._internal.env import wall_ms
-from raftcoord.admin.keys import search
+from raftcoord.api import operations
+from raftcoord.client.keys import compute_key_digest
 from raftcoord_cli.main import main
 
 HOUR_MS = 3_600_000
@@ -20,8 +21,6 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 def caller(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    """A client of a new cluster, in which the search reads only ten recent transactions."""
-    monkeypatch.setattr(search, "RECENT_MAX", 10)
     with testing.cluster() as cluster:
         monkeypatch.setenv("RAFTCOORD_CONFIG", str(cluster.config.path))
         yield cluster.client()
@@ -37,64 +36,35 @@ def read(key: str) -> Any:
     return json.loads(result.stdout)
 
 
-def finish_others(caller: Client, count: int = 12) -> None:
-    for _ in range(count):
-        caller.resolve(TxId.new())
+def bind(caller: Client, key: str) -> int:
+    created_ms: int = caller.ask(operations.BIND_KEY, compute_key_digest(key).hex()).created_ms
+    return created_ms
 
 
-def test_every_time_of_a_key_is_explained_by_its_latest_attempt(caller: Client) -> None:
-    now_ms = wall_ms()
-    caller.resolve(txid_for("a", now_ms - 1))
-    caller.decide(txid_for("a", now_ms - 1, 1), COMMIT, ["shop"])
-    caller.resolve(txid_for("a", now_ms))
-    caller.resolve(txid_for("b", now_ms))
-    stuck, aborted = read("a")["submits"]
-    assert (stuck["created_ms"], stuck["txid"]) == (now_ms - 1, str(txid_for("a", now_ms - 1, 1)))
+def test_key_is_explained_by_its_latest_attempt(caller: Client) -> None:
+    created_ms = bind(caller, "a")
+    (running,) = read("a")["submits"]
+    assert (running["created_ms"], running["attempts"][0]["state"]) == (created_ms, "UNDECIDED")
+    caller.resolve(txid_for("a", created_ms))
+    assert "This abort is temporary" in read("a")["submits"][0]["why"]
+    txid = txid_for("a", created_ms, 1)
+    assert not caller.status(txid).final
+
+    caller.decide(txid, COMMIT, ["shop"])
+    (stuck,) = read("a")["submits"]
+    assert stuck["txid"] == caller.admin.find_key("a").txid == str(txid)
     assert [(each["state"], each["open"]) for each in stuck["attempts"]] == [("ABORTED", False), ("COMMITTED", True)]
-    assert (aborted["created_ms"], aborted["state"]) == (now_ms, "ABORTED")
-    assert "This abort is temporary" in aborted["why"]
-    text = why("a").stdout
-    assert all(part in text for part in ("several creation times", f"--created-ms {now_ms}", "were not searched"))
-    assert not caller.status(txid_for("a", now_ms, 1)).final
+    assert f"--created-ms {created_ms}" in why("a").stdout
+    assert str(txid) in CliRunner().invoke(main, ["txn", "show", "--key", "a"]).stdout
 
 
-def test_open_recent_and_new_submits_are_found_and_others_are_reported_as_not_searched(caller: Client) -> None:
+def test_key_without_a_binding_needs_its_time(caller: Client) -> None:
     old_ms = wall_ms() - HOUR_MS
-    caller.decide(txid_for("open", old_ms, 7), COMMIT, ["shop"])
     caller.resolve(txid_for("old", old_ms))
-    caller.resolve(txid_for("new", wall_ms() + 60_000))
-    finish_others(caller)
-    caller.resolve(txid_for("recent", old_ms))
-    for key in ("open", "recent", "new"):
-        found = read(key)
-        assert len(found["submits"]) == 1
-        assert "Finished transactions that were created at or before" in " ".join(found["not_searched"])
-    missed = why("old")
-    assert missed.exit_code == 2
-    assert all(part in missed.stderr for part in ("no submit with", "were not searched", "add --created-ms"))
+    for missed in (why("old"), CliRunner().invoke(main, ["txn", "show", "--key", "old"])):
+        assert missed.exit_code == 2
+        assert all(part in missed.stderr for part in ("no submit with", "add --created-ms"))
     assert "Aborted" in why("old", "--created-ms", str(old_ms)).stdout
-
-
-def test_commit_outside_the_search_is_found_from_an_earlier_attempt(caller: Client) -> None:
-    old_ms = wall_ms() - HOUR_MS
-    caller.decide(txid_for("a", old_ms, 1), COMMIT, ["shop"])
-    caller.complete(txid_for("a", old_ms, 1))
-    finish_others(caller)
-    caller.resolve(txid_for("a", old_ms))
-    (submit,) = read("a")["submits"]
-    assert (submit["txid"], submit["state"]) == (str(txid_for("a", old_ms, 1)), "COMMITTED")
-
-
-def test_limits_on_open_transactions_and_times_are_reported(caller: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(search, "OPEN_MAX", 11)
-    now_ms = wall_ms()
-    for age_ms in range(20):
-        caller.decide(txid_for("a", now_ms - 20 + age_ms), COMMIT, ["shop"])
-    found = read("a")
-    assert len(found["submits"]) == 10
-    notes = " ".join(found["not_searched"])
-    assert "Only 10 of 11 creation times" in notes
-    assert "Only the newest 11 open transactions" in notes
 
 
 @pytest.mark.slow("waits for a node that is unreachable")
@@ -106,7 +76,7 @@ def test_key_in_a_database_is_shown_with_its_submit_and_without_nodes(
         monkeypatch.setenv("RAFTCOORD_CONFIG", str(cluster.config.path))
         client = cluster.client()
         client.run(lambda tx: 1, key="a")
-        client.resolve(txid_for("a", wall_ms()))
+        client.resolve(txid_for("a", bind(client, "a")))
         found = read("a")
         assert (len(found["requests"]), len(found["submits"])) == (1, 1)
         missed = why("b")

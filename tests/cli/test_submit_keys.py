@@ -58,7 +58,7 @@ def test_txn_commands_find_the_latest_attempt(cluster: OneNodeCluster, command: 
     assert submit([PAY], "--key", "a", *TIME).exit_code == 0
     found = json.loads(find(*TIME, "-o", "json"))
     assert (found["txid"], found["state"]) == (str(txid_for("a", CREATED_MS, 1)), "COMMITTED")
-    assert "--created-ms" in find()
+    assert found["txid"] in find()
 
 
 @pytest.mark.parametrize(
@@ -93,3 +93,11 @@ def test_invalid_last_line_sends_nothing(
     assert result.exit_code == 2
     assert message in result.stderr
     assert not cluster.client().status(txid_for("a", CREATED_MS), timeout=60).final
+
+
+def test_key_alone_returns_the_results_and_another_time_is_refused(cluster: OneNodeCluster) -> None:
+    first, repeat = (submit([PAY], "--key", "a", "--results", "--wait=completed", "-o", "json") for _ in range(2))
+    assert first.stdout == repeat.stdout
+    assert json.loads(first.stdout).items() >= {"outstanding": [], "results": {"bank": None}}.items()
+    other = submit([PAY], "--key", "a", *TIME)
+    assert (other.exit_code, "was first used with" in other.output) == (2, True)

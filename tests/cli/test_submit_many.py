@@ -156,6 +156,7 @@ def test_repeat_is_advised_only_for_keys_newer_than_forgotten_ones(
     tmp_path: Path, node: ScriptedNode, later_ms: int
 ) -> None:
     answers = {"wait": RpcError(OVERLOADED, "too much"), "old": RpcError(BAD_REQUEST, "too old", {"forgotten": True})}
+    node.answers["bind_key"] = lambda method, params: [params[2], True, None, None]
     node.answers["submit"] = lambda method, params: answers[params[1]["bank-a"]]
     lines = [
         json.dumps({"key": key, "created_ms": 1_700_000_000_000 + offset_ms, "branches": {"bank-a": key}})
@@ -164,3 +165,12 @@ def test_repeat_is_advised_only_for_keys_newer_than_forgotten_ones(
     result = submit(tmp_path, node, *lines, options=("--timeout", "2"))
     assert "1 unfinished, 1 forgotten" in result.stdout
     assert ("run the same command again" in result.stdout) == (later_ms > 0)
+
+
+@pytest.mark.parametrize(("state", "label"), [(1, "1 of 1 committed"), (0, "0 of 1 committed, 1 aborted")])
+def test_line_that_has_not_completed_is_named(tmp_path: Path, node: ScriptedNode, state: int, label: str) -> None:
+    node.answers["submit"] = lambda method, params: [state, "", "", 1, 2, None, None, ["bank-a"], None]
+    result = submit(tmp_path, node, json.dumps({"branches": {"bank-a": 1}}), options=("--wait", "completed"))
+    assert result.exit_code == 5
+    assert re.search("line 1: .*not yet applied by bank-a", result.stdout)
+    assert f"{label} (1 not yet applied by every participant)" in result.stdout

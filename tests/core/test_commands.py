@@ -17,6 +17,7 @@ from raftcoord.core.tables.commits import RecordCommit
 from raftcoord.core.tables.damages import Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
+from raftcoord.core.tables.key_times import BindKey, EndKeyGap, ExpireKeys, RebindKeys
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, Release, Renew
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.participants import Bind
@@ -36,9 +37,15 @@ pairs = st.lists(st.tuples(txids, branches), max_size=4).map(tuple)
 identities = st.binary(min_size=16, max_size=16).map(bytes.hex)
 numbers = st.lists(times, max_size=4).map(tuple)
 maybe_text = st.none() | texts
+decided = (branches, texts, texts, times, maybe_text)
+digests = st.binary(min_size=16, max_size=16)
 commands: st.SearchStrategy[Command] = st.one_of(
-    st.builds(Decide, txids, st.sampled_from(Verdict), branches, texts, texts, times, maybe_text, st.none(), st.none()),
-    st.builds(Decide, txids, st.just(Verdict.ABORT), branches, texts, texts, times, maybe_text, texts, maybe_text),
+    st.builds(Decide, txids, st.sampled_from(Verdict), *decided, st.none(), st.none(), st.none() | st.binary()),
+    st.builds(Decide, txids, st.just(Verdict.ABORT), *decided, texts, maybe_text, st.none()),
+    st.builds(BindKey, digests, moments, st.booleans()),
+    st.builds(RebindKeys, st.tuples(digests, digests), st.tuples(moments, moments), moments),
+    st.builds(ExpireKeys, st.lists(digests, max_size=4).map(tuple), moments),
+    st.builds(EndKeyGap, times),
     st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=4).map(tuple)),
     st.builds(AdvanceHorizon, st.integers(0, (1 << 48) - 1)),
     st.builds(SetClusterId, texts),
@@ -100,7 +107,11 @@ def test_command_type_codes_are_stable() -> None:
         (26, Keep),
         (27, RecordCommit),
         (28, ChooseOutcome),
+        (29, BindKey),
         (30, BeginStep),
+        (31, RebindKeys),
+        (32, ExpireKeys),
+        (33, EndKeyGap),
     ]
     assert msgpack.packb(FORMAT) == b"\x01"
 

@@ -476,7 +476,7 @@ def test_wait_completed_returns_outcome_at_deadline() -> None:
     coordinator.handle(BranchVoted("a", Vote.yes()))
     result = stands(Verdict.COMMIT, "a")
     coordinator.handle(ProposalDecided(result))
-    assert coordinator.handle(ReplyDeadline()) == [Reply(result)]
+    assert coordinator.handle(ReplyDeadline()) == [Reply(result, ("a",))]
     assert coordinator.handle(BranchAcknowledged("a")) == []
 
 

@@ -247,7 +247,7 @@ def test_check_new_txid_rejects_used_old_and_future_txids() -> None:
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed) as caught:
         outcome_queries.check_new_txid(here, T, (), NOW_MS, CLOCKS)
-    assert caught.value.recorded == (COMMITTED, "", "", 3, 1, None, None)
+    assert caught.value.recorded == (COMMITTED, "", "", 3, 1, None, None, None, None)
     for command in (Complete(((T, ("a",)),)), AdvanceHorizon(NOW_MS + 1)):
         here.apply(command)
     with pytest.raises(ForgottenTxid):

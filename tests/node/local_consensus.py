@@ -18,6 +18,7 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, make_own_release
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result
+from raftcoord.core.tables.key_times import KeyTime
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST
@@ -284,6 +285,10 @@ class LocalConsensus:
         }[state]
         known = sorted(self.ledger[Decisions]._decisions.values(), reverse=True)
         return [d for d in known if wanted(d) and (before is None or d.txid < before)][:limit]
+
+    def list_expired_keys(self, after: KeyTime, before_ms: int) -> tuple[tuple[bytes, ...], KeyTime | None]:
+        """Nothing is stored here, so no key expires. tests/storage/test_key_times.py has a real disk."""
+        return (), None
 
     def txid_after(self, above: bytes, count: int) -> bytes | None:
         """As storage.NodeDb."""

@@ -82,7 +82,7 @@ async def test_6_completed_decision_keeps_its_outcome() -> None:
     async with serving_one() as served:
         await Bank("a").join(served)
         client, txid = await Caller.of(served), new_txid()
-        first = await client.submit(txid, "a", wait="completed")
+        first = (await client.submit(txid, "a", wait="completed"))[:5]
         await async_until(lambda: served.consensus.ledger.open_count == 0)
         assert await client.decide(txid, Verdict.COMMIT, "a") == first
         assert await client.ask("resolve", txid, 5000) == first

@@ -15,6 +15,8 @@ from raftcoord._internal.env import Env
 from raftcoord.api.operations import SUBMIT
 from raftcoord.api.payloads import compute_digest
 from raftcoord.api.roster import NodeAddress
+from raftcoord.client.keys import compute_key_digest
+from raftcoord.core.tables.key_times import BindKey
 from raftcoord.errors import InDoubt
 from raftcoord.node.http.app import HttpCaller
 from raftcoord.rpc.codes import OVERLOADED, RpcError
@@ -148,6 +150,7 @@ async def test_key_finds_the_commit_of_a_loop_around_txid_for(cause: AbortCause)
 
 async def test_unknown_outcome_starts_no_further_attempt() -> None:
     async with open_shop() as (client, nodes, _, bank):
+        nodes[0].consensus.log.append(BindKey(compute_key_digest(KEY["key"]), KEY["created_ms"], True))
         for each in nodes:
             each.consensus.held = True
         with pytest.raises(InDoubt, match="same key"):
@@ -158,7 +161,8 @@ async def test_unknown_outcome_starts_no_further_attempt() -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        {"key": "order"},
+        {"key": ""},
+        {"results": "yes"},
         {"created_ms": NOW_MS},
         KEY | {"key": ""},
         KEY | {"created_ms": NOW_MS // 1000},

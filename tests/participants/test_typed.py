@@ -167,3 +167,11 @@ def test_pydantic_and_msgspec_payloads_are_validated(kind: Any, payload: Any, fi
     assert read({"seat": "A1"}) == kind(seat="A1", count=1)
     with pytest.raises(VoteNo, match=field):
         read(payload)
+
+
+@pytest.mark.parametrize("payload", [None, {}, {"unknown": 1}])
+def test_invalid_payload_has_its_own_code(payload: Any) -> None:
+    for kind in (Line, pydantic.create_model("Model", name=(str, ...)), msgspec.defstruct("Struct", ["name"])):
+        with pytest.raises(VoteNo) as refused:
+            make_payload_reader(kind)(payload)
+        assert refused.value.code == "invalid-payload"

@@ -28,10 +28,11 @@ from raftcoord._internal import permissions
 from raftcoord.api.times import format_timestamp
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.decision import ROWS, decode_decisions
+from raftcoord.core.tables.key_times import RECOVERY, KeyGap
 from raftcoord.core.tables.lost_range import LostRange, extend_range
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.table import NO_CHANGES
-from raftcoord.core.tables.version import CAUSES, ClusterVersion
+from raftcoord.core.tables.version import CAUSES, KEYS_VERSION, ClusterVersion
 from raftcoord.errors import ConfigError, StorageError
 from raftcoord.limits import ClockBounds
 from raftcoord.storage.directory import DirectoryLock
@@ -238,6 +239,8 @@ def _build_snapshot_head(
     version = max(before.fields[ClusterVersion.name], CAUSES)
     fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: version}
     index = max(before.index + 1, max(until_ms, lost_range_end_ms(now_ms)) * _ENTRIES_PER_MS)
+    if version >= KEYS_VERSION:  # otherwise the upgrade begins the key gap
+        fields["key_gap"] = KeyGap(RECOVERY, index)
     return before._replace(index=index, term=before.term + _TERM_STEP, fields=fields)
 
 

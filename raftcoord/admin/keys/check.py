@@ -75,7 +75,7 @@ class KeyCheck:
         self.unexplained = {txid for txid in prepared if txid.ms in times and txid not in self._explained}
         doubts: dict[int, str] = {}
         for created_ms in self._track(sorted(times), "Reading the participants' commits"):
-            committed = self._reader.iter_committed(created_ms)
+            committed = self._reader.iter_committed(created_ms, created_ms + 1)
             self.unexplained.update(txid for txid in committed if txid not in self._explained)
             doubts[created_ms] = self._reader.describe_missing_records(created_ms)
         for key in unpaid:
@@ -87,8 +87,8 @@ class KeyCheck:
         times = {txid.ms for txid in self.unexplained}
         suspects = [
             key
-            for key, (state, _) in self.judgements.items()
-            if state is not KeyState.COMMITTED and key.created_ms in times
+            for key, judgement in self.judgements.items()
+            if judgement.state is not KeyState.COMMITTED and key.created_ms in times
         ]
         found: dict[SubmitKey, int] = {}
         if not suspects:
@@ -117,4 +117,4 @@ class KeyCheck:
                 if BranchState.UNKNOWN in branches.values() and (writers := self._reader.fetch_writers(txid)):
                     branches = {name: state for name, state in branches.items() if name in writers}
                 if reason := describe_partial_commit(txid, branches):
-                    self.judgements[key] = Judgement(KeyState.COMMITTED, reason)
+                    self.judgements[key] = Judgement(KeyState.COMMITTED, reason, is_partial=True)

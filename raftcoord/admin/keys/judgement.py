@@ -60,10 +60,13 @@ class Judgement(NamedTuple):
     """A key's state.
 
     For UNKNOWN, and for a commit that may be partial, ``reason`` gives the cause and the operator's next step.
+    ``can_commit`` is true if the key is UNKNOWN only because it can still run under its time.
     """
 
     state: KeyState
     reason: str = ""
+    can_commit: bool = False
+    is_partial: bool = False
 
 
 def judge_key(evidence: KeyEvidence) -> Judgement:
@@ -76,8 +79,14 @@ def judge_key(evidence: KeyEvidence) -> Judgement:
             return Judgement(KeyState.UNKNOWN, reason)
     if any(attempt.list_branches(BranchState.COMMITTED) for attempt in attempts):
         return Judgement(KeyState.COMMITTED)
-    if reason := _describe_missing_proof(evidence):
-        return Judgement(KeyState.UNKNOWN, reason)
+    if evidence.doubts:
+        return Judgement(KeyState.UNKNOWN, evidence.doubts[0])
+    if _can_still_commit(attempts):
+        reason = "it can still commit. Submit it with its original time, and not with a new one"
+        return Judgement(KeyState.UNKNOWN, reason, can_commit=True)
+    for name in evidence.participants:
+        if any(attempt.branches[name] is BranchState.EXPIRED for attempt in attempts):
+            return Judgement(KeyState.UNKNOWN, describe_pruning(name))
     return Judgement(KeyState.NOT_COMMITTED)
 
 
@@ -111,18 +120,6 @@ def _describe_unfinished(attempt: Attempt) -> str:
             f"its attempt {attempt.txid} is still prepared in {prepared}. Run `raftcoord doctor --audit` with the same "
             "participants, and follow its advice. Then let the participants finish, and repeat this check"
         )
-    return ""
-
-
-def _describe_missing_proof(evidence: KeyEvidence) -> str:
-    """Return why a key without a record of a commit may still have one, now or later. Returns "" if it cannot."""
-    if evidence.doubts:
-        return evidence.doubts[0]
-    if _can_still_commit(evidence.attempts):
-        return "it can still commit. Submit it with its original time, and not with a new one"
-    for name in evidence.participants:
-        if any(attempt.branches[name] is BranchState.EXPIRED for attempt in evidence.attempts):
-            return describe_pruning(name)
     return ""
 
 

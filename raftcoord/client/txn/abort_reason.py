@@ -19,7 +19,6 @@ from raftcoord.errors import (
     Refused,
     Unavailable,
     is_code,
-    prefix_with_code,
 )
 
 _DEFAULT_REASON: Final = "rolled back by the application"
@@ -60,7 +59,7 @@ def _classify_error(error: BaseException | None) -> AbortReason:
             return AbortReason(str(error), error.cause, error.participant, error.code)
         case Refused():
             code = error.code if is_code(error.code) else Refused.code
-            return AbortReason(prefix_with_code(str(error) or "refused", code), AbortCause.REFUSED, None, code)
+            return AbortReason(str(error) or "refused", AbortCause.REFUSED, None, code)
         case Deadlock():
             return AbortReason(str(error), AbortCause.DEADLOCK)
         case NotLocked() | LockLost():

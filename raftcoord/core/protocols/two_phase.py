@@ -153,9 +153,10 @@ class ProposeDecide(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """Return the recorded outcome to the caller."""
+    """Return the recorded outcome to the caller. ``outstanding`` has the branches that it has waited for in vain."""
 
     result: DecideResult
+    outstanding: tuple[str, ...] = ()
 
 
 class ReplyTxidUsed(NamedTuple):
@@ -460,7 +461,7 @@ class Coordinator:
         result = self._result
         assert result is not None  # the phase is FINISHING
         self.phase = Phase.DONE
-        return [Reply(result)]
+        return [Reply(result, tuple(branch for branch in self.ballots if branch in self._waiting_for))]
 
 
 def _classify_result(proposed: ProposeDecide, result: DecideResult, digest: str | None) -> ProposalOutcome:

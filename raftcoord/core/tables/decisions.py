@@ -29,6 +29,7 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from raftcoord import limits
 from raftcoord.core.tables.decision import ROWS, STATES, ClosedBranch, Decision, make_decision
+from raftcoord.core.tables.results import Results
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
@@ -46,7 +47,7 @@ from raftcoord.core.tables.table import (
     out_of_bounds_message,
 )
 from raftcoord.core.tables.version import CAUSES
-from raftcoord.errors import CODE_LENGTH_MAX, check
+from raftcoord.errors import CODE_LENGTH_MAX, check, prefix_with_code
 from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, decode_txids, fast_constructor
 
 
@@ -69,8 +70,11 @@ FORGOTTEN: Final = DecideResult(State.FORGOTTEN, None, False)
 DECIDE_NUMBER: Final = 1
 """The type code of Decide in log entries."""
 
-_OPTIONAL_FIELDS: Final = {(str,), (str, str), (str, str, str), (NoneType, str), (NoneType, str, str)}
-"""The valid types of digest, cause and code in the log. Fields at the end that are None are omitted."""
+_OPTIONAL_FIELDS: Final = {(str,), (str, str), (str, str, str), (NoneType, str), (NoneType, str, str)} | {
+    (str, NoneType, NoneType, bytes),
+    (NoneType, NoneType, NoneType, bytes),
+}
+"""The valid types of digest, cause, code and results in the log. Fields at the end that are None are omitted."""
 
 # -- the commands -------------------------------------------------------------------------------------------------
 
@@ -85,6 +89,7 @@ class Decide(NamedTuple):
         digest: The payload digest if the client chose the txid and may resubmit, else None.
         cause: An abort's AbortCause value. None before version CAUSES.
         code: The participant's error code. None before version CAUSES.
+        results: The return values of a COMMIT's participants (results.py), if the client has asked for them.
     """
 
     txid: TxId
@@ -96,10 +101,14 @@ class Decide(NamedTuple):
     digest: str | None = None
     cause: str | None = None
     code: str | None = None
+    results: bytes | None = None
 
     def for_version(self, version: int) -> Self:
         """Return the command, without ``cause`` and ``code`` if cluster ``version`` is too old to store them."""
-        return self if self.cause is None or version >= CAUSES else self._replace(cause=None, code=None)
+        if self.cause is None or version >= CAUSES:
+            return self
+        reason = prefix_with_code(self.reason, self.code)[: limits.REASON_LENGTH_MAX]
+        return self._replace(reason=reason, cause=None, code=None)
 
     def bounds_error(self, horizon_ms_max: int) -> str:
         within = (
@@ -110,17 +119,18 @@ class Decide(NamedTuple):
             and (self.digest is None or len(self.digest) <= limits.NAME_LENGTH_MAX)
             and (self.cause is None or len(self.cause) <= limits.NAME_LENGTH_MAX)
             and (self.code is None or len(self.code) <= CODE_LENGTH_MAX)
+            and (self.results is None or len(self.results) <= limits.STORED_RESULTS_BYTES_MAX)
         )
         return "" if within else f"a decision of {self.txid} with a field beyond its bound"
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         """Decode a log row. This is a hot path, where a match statement would be five times slower."""
-        digest = cause = code = None
+        digest = cause = code = results = None
         if len(row) != 7:
             if tuple(map(type, row[7:])) not in _OPTIONAL_FIELDS:
                 return None
-            digest, cause, code = (*row[7:], None, None)[:3]
+            digest, cause, code, results = (*row[7:], None, None, None)[:4]
             row = row[:7]
         _, txid, verdict, branches, reason, branch, at_ms = row
         known = VERDICTS.get(verdict) if type(verdict) is int else None
@@ -134,7 +144,7 @@ class Decide(NamedTuple):
         ):
             return None
         return tuple.__new__(
-            cls, (decode_command_txid(txid), known, branches, reason, branch, at_ms, digest, cause, code)
+            cls, (decode_command_txid(txid), known, branches, reason, branch, at_ms, digest, cause, code, results)
         )
 
 
@@ -164,7 +174,8 @@ def decode_plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
     if ids is None or not is_valid:
         return None
     known, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
-    return list(map(make_decide, zip(ids, known, branches, reasons, branch, at_ms, none, none, none, strict=False)))
+    commands = zip(ids, known, branches, reasons, branch, at_ms, none, none, none, none, strict=False)
+    return list(map(make_decide, commands))
 
 
 class Complete(NamedTuple):
@@ -345,8 +356,8 @@ class Decisions(Table):
         known_from = self._cache_lower_bound
         results: list[DecideResult] = []
         for command in commands:
-            txid, verdict, branches, reason, branch, at_ms, digest, cause, code = command
-            if txid < known_from or txid in decisions:
+            txid, verdict, branches, reason, branch, at_ms, digest, cause, code, packed = command
+            if txid < known_from or txid in decisions or packed is not None:
                 results.append(self._decide(command, term, index))
                 continue
             if branches:
@@ -386,11 +397,13 @@ class Decisions(Table):
     def _record_decision(self, command: Decide, term: int, index: int) -> DecideResult:
         txid = command.txid
         branches = tuple(dict.fromkeys(command.branches)) if command.branches else ()
-        _, verdict, _, reason, branch, at_ms, digest, cause, code = command
+        _, verdict, _, reason, branch, at_ms, digest, cause, code, packed = command
         made = make_decision(
             (txid, verdict, branches, branches, reason, branch, at_ms, term, index, (), digest, cause, code)
         )
         self._put(made)
+        if packed is not None:
+            self.ledger[Results].put(txid, packed)
         self.recorded[verdict] += 1
         return _make_result((STATES[verdict], made, True))
 

@@ -25,6 +25,7 @@ from raftcoord.core.tables.table import (
     Tables,
     out_of_bounds_message,
 )
+from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import check
 from raftcoord.types import TxId, txid_lower_bound
 
@@ -133,6 +134,8 @@ class Horizon(Table):
         self.ledger[Damages].put(
             Damage(_damage_record_key(command), HORIZON_PSEUDO_BRANCH, what, command.at_ms, command.who)
         )
+        for table in self.ledger:
+            table.on_horizon_lowered(self.ledger[ClusterVersion].number, index)
         return CHANGED
 
     @classmethod

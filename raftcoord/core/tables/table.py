@@ -150,6 +150,7 @@ class RowFormat(NamedTuple):
         called: Describes a row in error messages.
         since: The first cluster version that has this table.
         indexes: CREATE INDEX statements, keyed by name. They apply only to node.db.
+        is_cached: Whether a node loads the rows. Otherwise it reads each one when it is needed (uncached.py).
     """
 
     sql: str
@@ -163,6 +164,12 @@ class RowFormat(NamedTuple):
     since: int
     indexes: Mapping[str, str] = {}
     many: PartialCacheSpec | None = None
+    is_cached: bool = True
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the table can have more rows than a node keeps in memory."""
+        return self.many is not None or not self.is_cached
 
 
 def make_keyed_row_format(
@@ -327,6 +334,12 @@ class Table:
 
     def forget_before(self, bound: bytes) -> None:
         """Drop finished records with txids below ``bound``, the new horizon."""
+
+    def on_horizon_lowered(self, version: int, index: int) -> None:
+        """Notify the table that log entry ``index`` has lowered the horizon of a cluster with this ``version``."""
+
+    def on_version_raised(self, was: int, version: int, index: int) -> None:
+        """Notify the table that log entry ``index`` has raised the cluster's version."""
 
     def evict_cached_rows(self, stored_index: int, rows_max: int) -> None:
         """Evict cached rows. All changes up to log index ``stored_index`` must be on disk.

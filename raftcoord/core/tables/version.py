@@ -54,6 +54,12 @@ SHARED_KEYS_VERSION: Final = 7
 LOSSES_VERSION: Final = 8
 """The first cluster version in which the ledger has each branch's latest commits, and keeps its losses."""
 
+KEYS_VERSION: Final = 8
+"""The first cluster version in which the ledger binds each submit's key to its time."""
+
+RESULTS_VERSION: Final = 8
+"""The first cluster version in which a COMMIT may store the participants' results."""
+
 SAGA_ORDER_VERSION: Final = 8
 """The first cluster version in which the ledger has the steps of a saga, and keeps the order of their undos."""
 
@@ -92,7 +98,10 @@ class ClusterVersion(Table):
     def _raise_version(self, command: RaiseVersion, term: int, index: int) -> ApplyResult:
         if command.version <= self.number:
             return UNCHANGED
+        was = self.number
         self.number = self.pending.fields["version"] = command.version
+        for table in self.ledger:
+            table.on_version_raised(was, self.number, index)
         return CHANGED
 
     commands: ClassVar[dict[int, CommandKind]] = {14: CommandKind(RaiseVersion, _raise_version)}

@@ -22,6 +22,7 @@ from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, BranchState
 from raftcoord.databases.error_descriptions import describe_error, remove_quoted
+from raftcoord.errors import INVALID_PAYLOAD_CODE
 from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Dispatcher, RequestSource
 from raftcoord.participants.history import StoreHistory
@@ -227,7 +228,7 @@ class HttpParticipant(Participant):
         try:
             _check_json(payload)
         except ValueError as error:
-            return Vote.no(str(error))
+            return Vote.no(str(error), INVALID_PAYLOAD_CODE)
         try:
             response = self._guard.send("prepare", {"txid": str(txid), "payload": payload}, timeout_s)
         except ServiceFailed as error:

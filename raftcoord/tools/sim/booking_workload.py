@@ -1,26 +1,38 @@
 """The callers of bookings.py, and the checks of their results.
 
-    once per key      an order commits at most once, and all its callers get the same outcome
+    once per key      an order commits at most once, and all its callers get the same outcome and results
     not declined      an order that has enough seats and no competitor is not declined
     applied           ``wait="completed"`` returns before its timeout only if every participant has applied the outcome
 
 Each call runs in a new process, which may be killed. An order with a key or txid is sent by several callers, through
-different nodes, until it has an outcome.
+different nodes, until it has an outcome. Half of the keys have no time, and may run again once they have expired. A
+last caller may pass another time, and must be refused.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
 
 from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.keys import compute_key_digest
 from raftcoord.core.tables.version import DIGESTS_VERSION
-from raftcoord.errors import AbortCause, ForgottenTxid, FutureTxid, InDoubt, Overloaded, Unavailable
+from raftcoord.errors import (
+    AbortCause,
+    ForgottenTxid,
+    FutureTxid,
+    InDoubt,
+    KeyReused,
+    Overloaded,
+    RaftcoordError,
+    Unavailable,
+)
 from raftcoord.tools.sim.loop import Process
-from raftcoord.tools.sim.models import ModelDecision, VersionModel
+from raftcoord.tools.sim.models import KeyTimesModel, ModelDecision, VersionModel
 from raftcoord.tools.sim.workload import Workload
 from raftcoord.types import Outcome, Payload, TxId, Verdict
 
@@ -47,6 +59,7 @@ class Order:
     outcome: Outcome | None = None
     committed: TxId | None = None
     is_forgotten: bool = False
+    has_other_time: bool = False
 
 
 class BookingWorkload(Workload):
@@ -84,7 +97,8 @@ class BookingWorkload(Workload):
         kind = rng.choice(self.order_kinds)
         options: dict[str, Any] = {}
         if kind == "key":
-            options.update(key=name, created_ms=self._world.now_ms, attempts=rng.choice((1, 3)))
+            created_ms = rng.choice((self._world.now_ms, None))
+            options.update(key=name, created_ms=created_ms, attempts=rng.choice((1, 3)), results=rng.random() < 0.5)
         elif kind == "txid":
             options.update(txid=TxId.new(self._world.now_ms, rng.randbytes(10)))
         elif kind == "attempts":
@@ -104,6 +118,19 @@ class BookingWorkload(Workload):
         await self._run_caller(order, rng)
         while order.outcome is None and not order.is_forgotten:
             await self._run_caller(order, rng)
+        if order.kind == "key" and self._keys.times_ms.get(compute_key_digest(order.name)) and rng.random() < 0.5:
+            order.options = {**order.options, "created_ms": self._world.now_ms}
+            order.has_other_time = True
+            await self._run_caller(order, rng)
+
+    @property
+    def _keys(self) -> KeyTimesModel:
+        return self._invariants.ledger_model[KeyTimesModel]
+
+    def _may_run_again(self, order: Order) -> bool:
+        """Return whether nothing protects a repeat any more: its key has expired, and it lacks the first time."""
+        lacks_time = order.has_other_time or order.options.get("created_ms") is None
+        return lacks_time and compute_key_digest(order.name) in self._keys.expired
 
     async def _run_caller(self, order: Order, rng: random.Random) -> None:
         """Start a process that sends the order, and wait until it has finished or is killed."""
@@ -128,16 +155,27 @@ class BookingWorkload(Workload):
         world.log(name, f"submits {order.name} with {order.options}, wait {wait}, timeout {timeout}")
         try:
             outcome = await self._send_order(client, order, timeout, wait, rng)
+        except KeyReused as error:
+            self._count("key KeyReused")
+            is_expected = order.has_other_time or self._may_run_again(order)
+            self._invariants.require(is_expected, "not declined", f"{name} received {error!r}")
+            return
         except (Unavailable, Overloaded, InDoubt, ForgottenTxid, FutureTxid) as error:
             world.log(name, f"receives: {error!r}")
             self._count(f"{order.kind} {type(error).__name__}")
             order.is_forgotten |= isinstance(error, ForgottenTxid)
+            if self._keys.gap is not None:  # the simulated callers never drop a key's time, so this is safe
+                with suppress(RaftcoordError):
+                    self._count(f"keys allowed after {await client.admin.allow_keys(timeout=timeout)}")
             return
         self._log_event(name, f"receives: {outcome.state} {outcome.reason}", outcome.txid)
         self._count(f"{order.kind} {outcome.state}")
         self._check_outcome(name, order, outcome)
         if wait == "completed" and world.loop.now < deadline - _TIMEOUT_SLACK_S:
             self._count("completed in time")
+            self._invariants.require(
+                not outcome.outstanding, "applied", f"{name} has stopped waiting early", outcome.txid
+            )
             self._invariants.on_completed(name, outcome.txid, self._list_awaited(order, outcome))
 
     async def _send_order(
@@ -164,6 +202,8 @@ class BookingWorkload(Workload):
             return
         for payload in self._invariants.list_accepted_payloads(txid, min(decision.branches)):
             order = self._orders[payload["order"]]
+            if self._may_run_again(order):
+                continue
             is_first = order.committed in (None, txid)
             self._invariants.require(is_first, "once per key", f"{order.name} also committed {order.committed}", txid)
             self._invariants.require(
@@ -179,9 +219,16 @@ class BookingWorkload(Workload):
             invariants.on_submitted(name, txid, order.payloads)
         if order.outcome is None:
             order.outcome = outcome
+        if self._may_run_again(order):
+            self._count("key expired")
+            return
         received = f"{name} received {outcome.state} for {order.name}"
+        invariants.require(not order.has_other_time, "once per key", f"{received} under another time", txid)
         final = order.committed or order.outcome.txid
         invariants.require(txid == final, "once per key", f"{received}, whose outcome is that of {final}", txid)
+        names = order.payloads.keys() if outcome.committed and order.options.get("results") else set()
+        has_results = (outcome.results or {}).keys() == names and outcome.results == order.outcome.results
+        invariants.require(has_results, "once per key", f"{received} with the results {outcome.results}", txid)
 
         is_temporary = outcome.cause is not None and outcome.cause.retryable
         may_abort = order.kind != "key" if is_temporary else order.may_be_declined

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from dataclasses import replace
 from typing import Any, Final, NoReturn
 
 from starlette.types import ASGIApp, Message
 
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.errors import AbortCause, ForgottenTxid, FutureTxid, Unavailable
+from raftcoord.errors import AbortCause, ForgottenTxid, FutureTxid, KeyReused, NotYet, Unavailable
 from raftcoord.node.http.app import NodeLoopBridge, create_app
 from raftcoord.node.http.metrics import Metrics
 from raftcoord.node.node import Node
@@ -105,13 +106,20 @@ class HttpBookingWorkload(BookingWorkload):
             raise Unavailable(body["message"])
         if status == 410:
             raise ForgottenTxid(body["message"])
+        if status == 409 and body["error"] == "key_reused":
+            raise KeyReused(body["message"])
+        if status == 409 and body["error"] == "unavailable":
+            raise NotYet(body["message"])
         has_wrong_clocks = any(self._world.machines[name].were_ms for name in self._world.nodes)
         if status == 409 and body["error"] == "bad_request" and has_wrong_clocks:
             raise FutureTxid(body["message"])
         self._invariants.require(status == 200, "not declined", f"a valid request received {status} {body}")
         cause = AbortCause(body["cause"]) if "cause" in body else None
         is_committed = body["state"] == "COMMITTED"
-        return Outcome(TxId.parse(body["txid"]), is_committed, body["reason"], body["term"], body["index"], cause=cause)
+        outcome = Outcome(TxId.parse(body["txid"]), is_committed, body["reason"], body["term"], body["index"])
+        return replace(
+            outcome, cause=cause, outstanding=tuple(body.get("outstanding", ())), results=body.get("results")
+        )
 
 
 def _refuse_cluster_query() -> NoReturn:

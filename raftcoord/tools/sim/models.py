@@ -24,14 +24,24 @@ from raftcoord.core.tables.commits import KEPT_MAX, RESOURCE_PERIOD_MS, Commits,
 from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
+from raftcoord.core.tables.key_times import BindKey, EndKeyGap, ExpireKeys, KeyTimes, RebindKeys
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, LockTable, Release, Renew
 from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
+from raftcoord.core.tables.results import Results
 from raftcoord.core.tables.sagas import BeginStep, Sagas
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.ticket_keys import SetTicketKeys
-from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, LOSSES_VERSION, RaiseVersion
+from raftcoord.core.tables.version import (
+    CAUSES,
+    DIGESTS_VERSION,
+    KEPT_LOCKS_VERSION,
+    KEYS_VERSION,
+    LOSSES_VERSION,
+    RESULTS_VERSION,
+    RaiseVersion,
+)
 from raftcoord.types import State, TxId, Verdict
 
 END_OF_LOG: Final = 1 << 62
@@ -141,6 +151,8 @@ class VersionModel(TableModel):
             return KEPT_LOCKS_VERSION
         if not isinstance(command, Decide):
             return MIN_VERSION_BY_COMMAND.get(type(command), 0)
+        if command.results is not None:
+            return RESULTS_VERSION
         return CAUSES if command.cause is not None else DIGESTS_VERSION if command.digest is not None else 0
 
     def expected_contents(self) -> Any:
@@ -195,6 +207,82 @@ class CommitsModel(TableModel):
 
     def read_contents(self, ledger: Ledger) -> Any:
         return {each.branch: (each.bound_ms, list(each.txids)) for each in ledger[Commits].by_branch.values()}
+
+
+class KeyTimesModel(TableModel):
+    """Models the time of each key, and the event after which times may be missing."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.times_ms: dict[bytes, int | None] = {}
+        """The time of every key that a command has named, or None."""
+        self.expired: set[bytes] = set()
+        self.gap: tuple[str, int] | None = None
+        self._too_early: list[int] = []
+        """The times of the keys that were deleted while a decision with that time was kept."""
+        self._has_keys = False
+        self._horizon_ms = 0
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        horizon_ms = self.models[HorizonModel].horizon_ms
+        has_keys = self.models[VersionModel].version >= KEYS_VERSION
+        if has_keys and not self._has_keys and self.models[FoundingModel].cluster:
+            self.gap = ("upgrade", index)
+        elif has_keys and horizon_ms < self._horizon_ms:
+            self.gap = ("lowered-horizon", index)
+        self._has_keys = has_keys
+        self._horizon_ms = horizon_ms
+        match command:
+            case BindKey(digest, created_ms, is_given):
+                is_new = self.times_ms.setdefault(digest, None) is None
+                if is_new and created_ms >= horizon_ms and (is_given or self.gap is None):
+                    self.times_ms[digest] = created_ms
+            case RebindKeys(digests, were_ms, created_ms):
+                for digest, was_ms in zip(digests, were_ms, strict=True):
+                    if created_ms >= horizon_ms and self.times_ms.get(digest) in (None, was_ms):
+                        self.times_ms[digest] = created_ms
+            case ExpireKeys(digests, before_ms):
+                for digest in digests:
+                    self._expire(digest, min(before_ms, horizon_ms))
+            case EndKeyGap() if self.gap is not None and self.gap[1] == command.log_index:
+                self.gap = None
+
+    def _expire(self, digest: bytes, before_ms: int) -> None:
+        created_ms = self.times_ms.get(digest)
+        if created_ms is None or created_ms >= before_ms:
+            return
+        self.times_ms[digest] = None
+        self.expired.add(digest)
+        decisions = self.models[DecisionsModel]
+        if any(txid.ms == created_ms and decisions.state_at(txid) is State.COMMITTED for txid in decisions.decided):
+            self._too_early.append(created_ms)
+
+    def expected_contents(self) -> Any:
+        return {"times": self.times_ms, "gap": self.gap, "deleted too early": []}
+
+    def read_contents(self, ledger: Ledger) -> Any:
+        times_ms = {digest: ledger[KeyTimes].get_time_ms(digest) for digest in self.times_ms}
+        return {"times": times_ms, "gap": ledger[KeyTimes].gap, "deleted too early": self._too_early}
+
+
+class ResultsModel(TableModel):
+    """Models the results that came with each transaction's first decision."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self._packed: dict[TxId, bytes | None] = {}
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        if isinstance(command, Decide) and command.txid in self.models[DecisionsModel].decided:
+            self._packed.setdefault(command.txid, command.results)
+
+    def expected_contents(self) -> Any:
+        decisions = self.models[DecisionsModel]
+        kept = (txid for txid in self._packed if decisions.state_at(txid) is State.COMMITTED)
+        return {txid: self._packed[txid] for txid in kept if txid not in decisions.lost}
+
+    def read_contents(self, ledger: Ledger) -> Any:
+        return {txid: ledger[Results].get_packed(txid) for txid in self.expected_contents()}
 
 
 class ActsModel(TableModel):
@@ -696,7 +784,7 @@ class LedgerModel:
 
     def __init__(self) -> None:
         models = {model.__name__: model for model in TableModel.__subclasses__()}
-        chosen = (models[f"{table.name.capitalize()}Model"] for table in TABLES)
+        chosen = (models[f"{table.name.title().replace('_', '')}Model"] for table in TABLES)
         self._models: dict[type[TableModel], TableModel] = {model: model(self) for model in chosen}
 
     def __getitem__(self, model: type[M]) -> M:

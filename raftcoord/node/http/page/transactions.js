@@ -23,11 +23,22 @@ function shownRow(row, now) {
 let keyed = { text: "", rows: [], note: "" };
 let typing;
 
+async function findSubmit(key) {
+  const { txid, created_ms } = await ask(`/v1/find_key?${new URLSearchParams({ key })}`);
+  if (!txid) return {};
+  const query = new URLSearchParams({ txid });
+  const row = await ask(`/v1/show?${query}`) || { ...await ask(`/v1/status?${query}`), at_ms: created_ms, branches: [], outstanding: [] };
+  return { row: { ...row, key, state: row.state.toLowerCase(), reason: [`key ${key}`, row.reason].filter(Boolean).join(", ") } };
+}
+
 async function findKey() {
   // This reads the application's database, so it runs only when the user has stopped typing or presses Enter.
   const text = $("text").value.trim();
   if (!text) return;
-  const found = await ask(`/v1/attempts?${new URLSearchParams({ text })}`).catch((error) => ({ rows: [], searched: [], silent: [], error }));
+  const [found, submit] = await Promise.all([
+    ask(`/v1/attempts?${new URLSearchParams({ text })}`).catch((error) => ({ rows: [], searched: [], silent: [], error })),
+    findSubmit(text).catch((error) => ({ error })),
+  ]);
   if (text !== $("text").value.trim()) return;
   const rows = found.rows.map((row) => ({
     ...row,
@@ -35,7 +46,9 @@ async function findKey() {
     branches: [row.home],
     reason: [row.key && `key ${row.key}`, row.scope && `scope ${row.scope}`, row.error].filter(Boolean).join(", ") || "–",
   }));
+  if (submit.row) rows.unshift(submit.row);
   const notes = [
+    submit.error && ` The keys of submits were not searched: ${submit.error.message}`,
     found.searched.length && ` Looked up the exact key in ${found.searched.join(", ")}.`,
     found.silent.length && ` The keys in ${found.silent.join(", ")} were not searched: its resolver does not respond.`,
     found.error && ` Keys were not searched: ${found.error.message}`,

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 LEADER_STABLE_S: Final = 1.5
 """How long the leader must keep its term after a follower returns. It exceeds the duration of an election."""
 
-STOP_TIMEOUT_S: Final = 5.0
+STOP_TIMEOUT_S: Final = 10.0
 """How long a node may take to exit after SIGTERM."""
 
 _CRASH_INTERVAL_S: Final = (0.05, 0.6)
