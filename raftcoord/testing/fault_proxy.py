@@ -10,11 +10,11 @@ import asyncio
 import enum
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord.api.operations import DECIDE, SAGA, SUBMIT
+from raftcoord.api.operations import BIND_KEY, DECIDE, SAGA, SUBMIT
 from raftcoord.databases.programs import CannotPrepare, ConnectionLost
 from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import codes, frames
@@ -46,13 +46,14 @@ class FaultProxy:
     """A fault-injecting proxy in front of the node's client port ``upstream``.
 
     ``planned`` queues the faults for the next decisions, and any thread may append to it. While ``is_offline`` is true,
-    new connections are closed immediately.
+    new connections are closed immediately. ``key_digests`` collects the keys that submits have used.
     """
 
     def __init__(self, upstream: int) -> None:
         self.planned: deque[DecisionFault] = deque()
         self.upstream = upstream
         self.is_offline = False
+        self.key_digests: set[bytes] = set()
         self._refused: set[bytes] = set()
         self._serving: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
@@ -126,19 +127,24 @@ class FaultProxy:
 
     def _intercept_request(self, body: bytes, lost: dict[int, bytes]) -> bytes | None:
         """Return an error response if the request must be refused, or None to forward it to the node."""
-        if not self.planned and not self._refused:
+        if not (self.planned or self._refused or BIND_KEY.method.encode() in body):
             return None
         match frames.decode(body):
+            case [frames.REQUEST, _, BIND_KEY.method, [str(digest), *_]]:
+                with suppress(ValueError):  # the node refuses it
+                    self.key_digests.add(bytes.fromhex(digest))
             case [frames.REQUEST, number, method, [bytes(txid), second, *_]] if _is_commit_request(method, second):
-                if txid not in self._refused and self.planned:
-                    if self.planned.popleft() is DecisionFault.AFTER:
-                        lost[number] = txid
-                        return None
-                    self._refused.add(txid)  # so that the client's retries are refused too
                 if txid in self._refused:
-                    return _encode_frame(
-                        (frames.RESPONSE, number, [codes.UNAVAILABLE, _REFUSED_MESSAGE, {codes.FINAL: True}], None)
-                    )
+                    return _encode_refusal(number)
+                if not self.planned:
+                    return None
+                if self.planned.popleft() is DecisionFault.AFTER:
+                    lost[number] = txid
+                    return None
+                # A client retries a decision by itself. A submit returns only if the test repeats its key or txid.
+                if method == DECIDE.method:
+                    self._refused.add(txid)
+                return _encode_refusal(number)
         return None
 
 
@@ -162,6 +168,10 @@ def _intercept_response(body: bytes, lost: dict[int, bytes]) -> bytes | None:
                 detail = {"txid": lost.pop(number), "why": _LOST_MESSAGE, codes.FINAL: True}
                 return _encode_frame((frames.RESPONSE, number, [codes.IN_DOUBT, _LOST_MESSAGE, detail], None))
     return None
+
+
+def _encode_refusal(number: int) -> bytes:
+    return _encode_frame((frames.RESPONSE, number, [codes.UNAVAILABLE, _REFUSED_MESSAGE, {codes.FINAL: True}], None))
 
 
 def _encode_frame(message: tuple[Any, ...]) -> bytes:

@@ -40,6 +40,7 @@ from raftcoord.testing.one_node import OneNodeCluster
 
 NAMES = ("ledger", "orders")
 PAY = {"bank": [{"op": "add", "key": "alice", "amount": -10, "min": 0}]}
+DEPOSIT = {"bank": [{"op": "add", "key": "alice", "amount": 1}]}
 
 
 @pytest.fixture(scope="module")
@@ -202,6 +203,24 @@ def test_fail_before_decision_refuses_one_submit(cluster: OneNodeCluster, client
         client.submit(PAY, txid=txid, timeout=1.0)
     assert client.status(txid).state is State.UNDECIDED
     assert client.submit(PAY).committed
+
+
+def test_refused_submit_can_be_repeated_with_its_key(cluster: OneNodeCluster, client: Client) -> None:
+    cluster.fail_next("before-decision")
+    with pytest.raises(Unavailable, match="on purpose"):
+        client.submit(DEPOSIT, key="refused once")
+    assert client.submit(DEPOSIT, key="refused once").committed
+
+
+def test_reset_discards_the_keys_of_submits(cluster: OneNodeCluster, client: Client) -> None:
+    now_ms = time.time_ns() // 1_000_000
+    client.submit(DEPOSIT, key="with a time", created_ms=now_ms - 1)
+    first = client.submit(DEPOSIT, key="without a time")
+    cluster.reset()
+    assert client.submit(DEPOSIT, key="with a time", created_ms=now_ms).committed
+    second = client.submit(DEPOSIT, key="without a time")
+    assert second.txid != first.txid
+    assert client.submit(DEPOSIT, key="without a time").txid == second.txid
 
 
 def test_fail_after_decision_raises_in_doubt(cluster: OneNodeCluster, client: Client) -> None:

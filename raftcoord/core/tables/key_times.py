@@ -10,7 +10,7 @@ event that may have left used keys without their binding. A key is then bound on
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Self
 from zlib import crc32
 
@@ -197,6 +197,11 @@ class KeyTimes(UncachedTable):
         decisions = self.ledger[Decisions]
         txid = TxId.new(created_ms, bytes(10))
         return not (decisions.is_before_horizon(txid) or decisions.is_in_lost_range(txid))
+
+    def discard_for_test(self, digests: Iterable[bytes]) -> None:
+        """Delete bindings without a command. Only the test cluster may do that, because it has a single node."""
+        for digest in digests:
+            self._delete(digest)
 
     def _bind(self, command: BindKey, term: int, index: int) -> BindResult:
         digest, created_ms, is_given = command
