@@ -32,7 +32,7 @@ from raftcoord.errors import (
     Unavailable,
 )
 from raftcoord.tools.sim.loop import Process
-from raftcoord.tools.sim.models import KeyTimesModel, ModelDecision, VersionModel
+from raftcoord.tools.sim.models import HorizonModel, KeyTimesModel, ModelDecision, VersionModel
 from raftcoord.tools.sim.workload import Workload
 from raftcoord.types import Outcome, Payload, TxId, Verdict
 
@@ -163,7 +163,9 @@ class BookingWorkload(Workload):
         except (Unavailable, Overloaded, InDoubt, ForgottenTxid, FutureTxid) as error:
             world.log(name, f"receives: {error!r}")
             self._count(f"{order.kind} {type(error).__name__}")
-            order.is_forgotten |= isinstance(error, ForgottenTxid)
+            # A horizon in the future can refuse the present for longer than the run lasts.
+            is_refusing = self._invariants.ledger_model[HorizonModel].horizon_ms > world.now_ms
+            order.is_forgotten |= isinstance(error, ForgottenTxid) or is_refusing
             if self._keys.gap is not None:  # the simulated callers never drop a key's time, so this is safe
                 with suppress(RaftcoordError):
                     self._count(f"keys allowed after {await client.admin.allow_keys(timeout=timeout)}")

@@ -21,6 +21,7 @@ OTHER_PAYLOADS = to_rpc(TxidUsed("it had other payloads", TXID, tuple(committed(
 async def repeat(client_of: ClientOf, responses: Step, options: dict[str, Any]) -> Outcome:
     async with cluster(1) as nodes, client_of(nodes) as client:
         nodes[0].answers.update({"submit": responses, "await": committed(), "status": committed()})
+        nodes[0].answers["bind_key"] = [TXID.ms, True, None, None]
         outcome: Outcome = await client.submit({"bank": "pay"}, **options)
         return outcome
 
