@@ -29,6 +29,7 @@ def allow_keys(yes: bool, why: str, config: Config, output: Output) -> None:
     the manual.
     """
     from raftcoord.api.keys import describe_gap
+    from raftcoord.errors import make_upgrade_error
 
     confirm(
         "allow keys without a time? A key that the ledger lacks then runs again if it is sent without created_ms. "
@@ -36,6 +37,8 @@ def allow_keys(yes: bool, why: str, config: Config, output: Output) -> None:
         yes,
     )
     with connect(config, "txn") as client:
+        if not client.admin.find_key("any key").is_supported:
+            raise make_upgrade_error("a key without created_ms")
         ended = client.admin.allow_keys(why=why)
     output.print_result(
         {"ended": ended},

@@ -1,10 +1,11 @@
-"""``raftcoord upgrade`` fails while the nodes cannot reach the command's own cluster version."""
+"""The commands that finish an upgrade fail while the cluster lacks the version that they need."""
 
 from __future__ import annotations
 
 import pytest
 
 from raftcoord import Client
+from raftcoord.api.keys import BoundKey
 from raftcoord.config import Config
 from raftcoord.core.tables.version import NEWEST
 from tests.support.shell import Shell
@@ -19,3 +20,12 @@ def test_upgrade_names_nodes_that_lack_the_newest_version(
     refusal = shell.refusal("upgrade", "-y", code=5)
     assert "node n1 " in refusal
     assert f"does not support cluster version {NEWEST + 1}" in refusal
+
+
+def test_allow_keys_is_refused_before_the_upgrade(
+    config: Config, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shell = Shell(config)
+    assert shell.json("txn", "allow-keys", "-y") == {"ended": None}
+    monkeypatch.setattr(type(client.admin), "find_key", lambda self, key: BoundKey(None, is_supported=False))
+    assert "`raftcoord upgrade`" in shell.refusal("txn", "allow-keys", "-y", code=5)
