@@ -11,9 +11,16 @@ pytest.importorskip("uvicorn")
 pytest.importorskip("starlette")
 pytest.importorskip("prometheus_client")
 
+from raftcoord import txid_for
+from raftcoord.client.keys import compute_key_digest
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.key_times import KeyGap
+from raftcoord.core.tables.version import NEWEST
 from tests.node.http_port import served_over_http
-from tests.node.world import Bank, new_txid
+from tests.node.local_consensus import CLUSTER
+from tests.node.world import NOW_MS, Bank, new_txid
 from tests.support.browser import CHROMIUM, Browser, browser
+from tests.support.memory_store import fields
 
 REAL_TIME = True
 
@@ -49,6 +56,40 @@ async def test_dashboard_shows_participant_problem_until_cleared() -> None:
 async def test_idle_latency_plot_has_labels_in_its_own_colours() -> None:
     async with served_over_http() as world:
         await asyncio.to_thread(check_idle_plots, str(world.http.base_url))
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
+@pytest.mark.part("rest")  # needs Chromium
+@pytest.mark.slow("starts a browser")
+async def test_search_finds_a_submit_by_its_key() -> None:
+    async with served_over_http() as world:
+        gap = KeyGap("upgrade", 1)
+        world.served.consensus.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, key_gap=gap))
+        for key in ("paid & open", "running"):
+            digest = compute_key_digest(key).hex()
+            bound = await world.post("bind_key", digest=digest, timeout_ms=60_000, created_ms=NOW_MS)
+            assert bound.is_success, bound.text
+        await world.post("decide", txid=str(txid_for("paid & open", NOW_MS)), verdict="COMMIT", branches=["bank-a"])
+        await asyncio.to_thread(search_keys, str(world.http.base_url))
+
+
+def search_keys(address: str) -> None:
+    def search(key: str, expected: str) -> str:
+        page.value("document.querySelector('#text').select()")
+        page.call("Input.insertText", text=key)
+        shown = "document.querySelector('#list').textContent + document.querySelector('#list-end').textContent"
+        page.until(f"({shown}).includes({expected!r})")
+        return str(page.value(shown))
+
+    with browser() as started:
+        page = started.open(address)
+        found = search("paid & open", "key paid & open")
+        assert f"{txid_for('paid & open', NOW_MS)}committed" in found
+        assert "waits for bank-a" in found
+        assert "may lack" not in found
+        assert f"{txid_for('running', NOW_MS)}undecided" in search("running", "key running")
+        assert "None found" in search("earlier", "The ledger may lack")
+        assert page.errors == []
 
 
 def check_idle_plots(address: str) -> None:

@@ -12,8 +12,12 @@ const FEW = 12;
 let asked = 0;
 let isLong = false;
 
+function describeRow(row) {
+  return row.reason || (row.outstanding.length ? `waits for ${row.outstanding.join(", ")}` : "");
+}
+
 function shownRow(row, now) {
-  const why = row.reason || (row.outstanding.length ? `waits for ${row.outstanding.join(", ")}` : "");
+  const why = describeRow(row);
   const open = button(row.txid, row.txid, () => { location.hash = row.txid; }, `Transaction ${row.txid}: explain`);
   open.className = "txid";
   const state = made("span", { className: `badge ${row.state.toLowerCase()}` }, row.state.toLowerCase());
@@ -24,11 +28,12 @@ let keyed = { text: "", rows: [], note: "" };
 let typing;
 
 async function findSubmit(key) {
-  const { txid, created_ms } = await ask(`/v1/find_key?${new URLSearchParams({ key })}`);
-  if (!txid) return {};
+  const { txid, created_ms, gap } = await ask(`/v1/find_key?${new URLSearchParams({ key })}`);
+  if (!txid) return { gap };
   const query = new URLSearchParams({ txid });
   const row = await ask(`/v1/show?${query}`) || { ...await ask(`/v1/status?${query}`), at_ms: created_ms, branches: [], outstanding: [] };
-  return { row: { ...row, key, state: row.state.toLowerCase(), reason: [`key ${key}`, row.reason].filter(Boolean).join(", ") } };
+  const reason = [`key ${key}`, describeRow(row)].filter(Boolean).join(", ");
+  return { row: { ...row, key, state: row.state.toLowerCase(), reason } };
 }
 
 async function findKey() {
@@ -49,6 +54,7 @@ async function findKey() {
   if (submit.row) rows.unshift(submit.row);
   const notes = [
     submit.error && ` The keys of submits were not searched: ${submit.error.message}`,
+    submit.gap && " The ledger may lack the key of an earlier submit; see `raftcoord txn allow-keys --help`.",
     found.searched.length && ` Looked up the exact key in ${found.searched.join(", ")}.`,
     found.silent.length && ` The keys in ${found.silent.join(", ")} were not searched: its resolver does not respond.`,
     found.error && ` Keys were not searched: ${found.error.message}`,
