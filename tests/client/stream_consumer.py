@@ -16,13 +16,22 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import redis
 
 from raftcoord import Client
 from tests.support.pages import program
+from tests.support.paths import ROOT
 
 STREAM = "payments"
 GROUP = "consumers"
+
+
+def load_consumer() -> dict[str, Any]:
+    """Return the names that the page's program defines or imports."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(ROOT / "docs" / "examples")
+        return program("consume participants")
 
 
 def receive(broker: Any, fatal_id: str = "") -> Iterator[SimpleNamespace]:
@@ -41,4 +50,4 @@ def receive(broker: Any, fatal_id: str = "") -> Iterator[SimpleNamespace]:
 if __name__ == "__main__":
     with Client.from_env() as client:
         messages = receive(redis.Redis.from_url(sys.argv[1]), *sys.argv[2:])
-        program("consume participants")["consume"](client, messages)
+        load_consumer()["consume"](client, messages)
