@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Annotated, Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api import fields
-from raftcoord.api.answers import Codec, UnreadableAnswer, is_time_ms
+from raftcoord.api.answers import Codec, NodeStatus, UnreadableAnswer, is_time_ms
 from raftcoord.api.payloads import validate_text
 from raftcoord.errors import LocalProtocolError
 
@@ -55,14 +56,18 @@ class FindKeyRequest(NamedTuple):
 
 
 class CheckedKey(NamedTuple):
-    """A key that has not committed. ``was_ms`` is the binding that it had during the check, or 0."""
+    """A key, the binding that it had during the check, and the time under which it has committed. 0 means none."""
 
     digest: _Digest
     was_ms: Annotated[int, fields.TIME_MS]
+    committed_ms: Annotated[int, fields.TIME_MS]
 
 
 class RebindKeysRequest(NamedTuple):
-    """Bind keys to the present, so that they run again. The response has each key's time in ``times_ms``."""
+    """Bind unpaid keys to the present, so that they run again, and committed keys to the time of their commit.
+
+    The response has each key's time in ``times_ms``.
+    """
 
     keys: Annotated[tuple[CheckedKey, ...], fields.make_rows_field(CheckedKey, limits.KEYS_PER_COMMAND_MAX)]
 
@@ -92,6 +97,13 @@ class BoundKey(NamedTuple):
 def describe_gap(cause: str) -> str:
     """Return the event that has begun a key gap, as a clause."""
     return _GAP_EVENTS.get(cause, cause)
+
+
+def describe_refused_keys(answering: Mapping[str, NodeStatus]) -> str:
+    """Return a notice if the nodes refuse unknown keys without a time, or else ""."""
+    latest = max(answering.values(), key=lambda status: status.get("applied_index", 0), default=None)
+    cause = "" if latest is None else latest.get("key_gap", "")
+    return f"new submit keys without created_ms are refused, because {describe_gap(cause)}" if cause else ""
 
 
 def _read_bound_key(result: Any) -> BoundKey:

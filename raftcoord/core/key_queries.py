@@ -79,15 +79,13 @@ def bind_key(
     return bound_ms
 
 
-def rebind_keys(
-    applied: AppliedState, digests: tuple[bytes, ...], were_ms: tuple[int, ...], time: ClusterTime
-) -> Query[tuple[int | None, ...]]:
-    """Bind keys to the present, as RebindKeys describes, and return the time that each has now."""
+def rebind_keys(applied: AppliedState, command: RebindKeys, now_ms: int) -> Query[tuple[int | None, ...]]:
+    """Propose ``command``, whose new time is ``now_ms``, and return the time that each key has afterwards."""
     yield from read_barrier(_UNCONFIRMED_MESSAGE)
-    if not applied.ledger[KeyTimes].accepts(time.reached_ms):
+    if not applied.ledger[KeyTimes].accepts(now_ms):
         raise Unavailable(_NO_TIME_MESSAGE)
     try:
-        result: BindResult = yield Propose(RebindKeys(digests, were_ms, time.reached_ms))
+        result: BindResult = yield Propose(command)
     except NotKnown:
         raise Unavailable("no majority has confirmed the new times in time; it is safe to repeat the command") from None
     return result.times_ms

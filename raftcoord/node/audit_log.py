@@ -80,7 +80,7 @@ def _format_rebind_keys(request: Any, result: Any, ledger: Ledger) -> str:
     if not request.keys:
         return ""
     first = f"the first has the digest {request.keys[0].digest} and the time {result['times_ms'][0]}"
-    return _unless_logged(f"keys bound to a new time: {len(request.keys)}; {first}", ledger)
+    return _unless_logged(f"keys bound after a check: {len(request.keys)}; {first}", ledger)
 
 
 def _format_allow_keys(_: Any, result: Any, ledger: Ledger) -> str:

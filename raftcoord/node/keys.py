@@ -9,7 +9,7 @@ from raftcoord.api.keys import AllowKeysRequest, BindKeyRequest, BoundKey, FindK
 from raftcoord.client.keys import SubmitKey, compute_key_digest
 from raftcoord.core import key_queries
 from raftcoord.core.outcome_queries import READ_BARRIER_FAILED_MESSAGE
-from raftcoord.core.tables.key_times import KeyTimes
+from raftcoord.core.tables.key_times import KeyTimes, RebindKeys
 from raftcoord.core.tables.version import KEYS_VERSION
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers, map_result
@@ -44,7 +44,9 @@ class KeyHandlers:
     def rebind(self, request: RebindKeysRequest, caller: Caller, answer: OnAnswer) -> None:
         digests = tuple(bytes.fromhex(each.digest) for each in request.keys)
         were_ms = tuple(each.was_ms for each in request.keys)
-        query = key_queries.rebind_keys(self._replica, digests, were_ms, self._read_time())
+        now_ms = self._read_time().reached_ms
+        times_ms = tuple(each.committed_ms or now_ms for each in request.keys)
+        query = key_queries.rebind_keys(self._replica, RebindKeys(digests, were_ms, times_ms), now_ms)
         self._handlers.run_query(query, map_result(lambda times_ms: {"times_ms": list(times_ms)}, answer))
 
     def allow(self, request: AllowKeysRequest, caller: Caller, answer: OnAnswer) -> None:

@@ -20,7 +20,7 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     ),
     "bind_key": (("a1" * 16, 5000), ["a1" * 16, 5000]),
     "find_key": (("order-1",), ["order-1"]),
-    "rebind_keys": (([("a1" * 16, 7)],), [[["a1" * 16, 7]]]),
+    "rebind_keys": (([("a1" * 16, 7, 0)],), [[["a1" * 16, 7, 0]]]),
     "allow_keys": ((), []),
     "call": ((TXID, "a", (1, {"b": 2}), 9000, 5000), [bytes(TXID), "a", [1, {"b": 2}], 9000, 5000]),
     "alive": (([TXID],), [[bytes(TXID)]]),

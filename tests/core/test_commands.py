@@ -43,7 +43,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Decide, txids, st.sampled_from(Verdict), *decided, st.none(), st.none(), st.none() | st.binary()),
     st.builds(Decide, txids, st.just(Verdict.ABORT), *decided, texts, maybe_text, st.none()),
     st.builds(BindKey, digests, moments, st.booleans()),
-    st.builds(RebindKeys, st.tuples(digests, digests), st.tuples(moments, moments), moments),
+    st.builds(RebindKeys, st.tuples(digests, digests), st.tuples(moments, moments), st.tuples(moments, moments)),
     st.builds(ExpireKeys, st.lists(digests, max_size=4).map(tuple), moments),
     st.builds(EndKeyGap, times),
     st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=4).map(tuple)),

@@ -21,7 +21,7 @@ from raftcoord.core.tables.version import KEYS_VERSION, RaiseVersion
 from raftcoord.errors import ForgottenTxid, FutureTxid, NotYet
 from raftcoord.types import NodeName
 from tests.node.local_consensus import CLUSTER, Log
-from tests.node.world import NOW_MS, SILENCE, YES, Bank, Clock, Served, serving
+from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Clock, Served, serving
 from tests.support.memory_store import fields
 
 VIRTUAL_TIMEOUT_S = 300
@@ -160,6 +160,14 @@ async def test_outcome_names_the_participants_that_have_not_applied_it(key: str 
         for client in shop.clients:
             outcome = await client.submit(ORDER, key=key, wait="completed")
             assert (outcome.committed, outcome.outstanding) == (True, ("bank",))
+
+
+async def test_participant_that_refused_is_not_outstanding() -> None:
+    async with open_shop() as shop:
+        shop.seats.script["abort"] = SILENCE
+        shop.bank.script["prepare"] = NO
+        for client in shop.clients:
+            assert (await client.saga(ORDER, key="order", wait="completed")).outstanding == ("seats",)
 
 
 async def test_reason_of_an_earlier_release_loses_its_prefix() -> None:

@@ -98,8 +98,8 @@ def test_late_copy_of_a_command_keeps_a_later_binding(disk: Disk) -> None:
     disk.apply(bind("a"), AdvanceHorizon(START_MS + 1))
     disk.apply(expire, bind("a", START_MS + 5), expire, bind("a"))
     assert disk.get_time_ms("a") == START_MS + 5
-    rebind = RebindKeys(digests, (START_MS + 5,), START_MS + 6)
-    disk.apply(rebind, RebindKeys(digests, (START_MS + 6,), START_MS + 7), rebind)
+    rebind = RebindKeys(digests, (START_MS + 5,), (START_MS + 6,))
+    disk.apply(rebind, RebindKeys(digests, (START_MS + 6,), (START_MS + 7,)), rebind)
     assert disk.get_time_ms("a") == START_MS + 7
 
 

@@ -53,6 +53,7 @@ class FileCheck:
         self._since_ms = min(each.created_ms or 0 for each in requests) if since_ms is None else since_ms
         self._track = track
         self._bound_ms: dict[str, int | None] = {}
+        self._committed_ms: dict[str, int] = {}
 
     def run(self) -> None:
         """Judge all keys. Raises Unavailable without a majority of the nodes."""
@@ -72,13 +73,22 @@ class FileCheck:
             self.judgements[request.key] = self._combine(request, by_time)
 
     def rebind(self, keys: Iterable[str]) -> None:
-        """Bind unpaid keys to a new time, unless they have one, and put it into ``next_times_ms``."""
+        """Bind the unpaid ``keys`` to a new time, unless they have one, and put it into ``next_times_ms``.
+
+        A committed key that the ledger lacks gets the time of its commit, so that it cannot run under another.
+        """
         waiting = [key for key in keys if key not in self.next_times_ms]
+        waiting += [key for key in self._committed_ms if self._bound_ms[key] is None]
         for at in range(0, len(waiting), limits.KEYS_PER_COMMAND_MAX):
             part = waiting[at : at + limits.KEYS_PER_COMMAND_MAX]
-            checked = [(compute_key_digest(key).hex(), self._bound_ms[key] or 0) for key in part]
+            checked = [
+                (compute_key_digest(key).hex(), self._bound_ms[key] or 0, self._committed_ms.get(key, 0))
+                for key in part
+            ]
             times_ms = self._client.ask(operations.REBIND_KEYS, checked)["times_ms"]
-            self.next_times_ms.update(zip(part, times_ms, strict=True))
+            for key, created_ms in zip(part, times_ms, strict=True):
+                if key not in self._committed_ms:
+                    self.next_times_ms[key] = created_ms
 
     def _search_participants(self) -> dict[str, int]:
         """Return a time under which each key is committed or prepared. One is enough to keep a key from running."""
@@ -99,6 +109,7 @@ class FileCheck:
     def _combine(self, request: KeyedRequest, by_time: Mapping[int, Judgement]) -> Judgement:
         for created_ms, judgement in by_time.items():
             if judgement.state is KeyState.COMMITTED:
+                self._committed_ms[request.key] = created_ms
                 is_expected = judgement.reason or request.created_ms in (None, created_ms)
                 return (
                     judgement if is_expected else judgement._replace(reason=f"it committed with the time {created_ms}")

@@ -1,7 +1,7 @@
 """The time of each submit's key. The first time that is proposed for a key is the only one.
 
 The txids of a key's attempts are derived from the key and its time (client/keys.py). All callers of a key therefore
-share their attempts, even if they pass no time. Only a time under which a transaction can still be decided is bound.
+share their attempts, even if they pass no time. A caller binds only a time that the ledger accepts.
 
 A binding is deleted only by a command, which the leader proposes when the key has expired and none of its decisions is
 kept (node/key_expiry.py). A missing binding otherwise shows that the key is new, except during a *key gap*: after an
@@ -87,25 +87,26 @@ class BindKey(NamedTuple):
 
 
 class RebindKeys(NamedTuple):
-    """Bind keys to ``created_ms``, because an operator has verified that they have not committed and never can.
+    """Bind each key to its time in ``times_ms``, after an operator has checked the participants' records.
 
-    A key keeps its binding if that is not the one in ``were_ms``, which has 0 for a key without a binding.
+    That is a new time for a key that has not committed and never can, or the time of a commit whose binding is missing.
+    An existing binding is replaced only if it is the one in ``were_ms``, and only by a time that the ledger accepts.
     """
 
     digests: tuple[bytes, ...]
     were_ms: tuple[int, ...]
-    created_ms: int
+    times_ms: tuple[int, ...]
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        within = len(self.digests) <= limits.KEYS_PER_COMMAND_MAX and _are_times([*self.were_ms, self.created_ms])
+        within = len(self.digests) <= limits.KEYS_PER_COMMAND_MAX and _are_times([*self.were_ms, *self.times_ms])
         return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
-            case (_, tuple(digests), tuple(were_ms), created_ms) if len(digests) == len(were_ms):
-                if _are_digests(digests) and all(type(each) is int for each in (*were_ms, created_ms)):
-                    return cls(digests, were_ms, created_ms)
+            case (_, tuple(digests), tuple(were_ms), tuple(times_ms)) if len(digests) == len(were_ms) == len(times_ms):
+                if _are_digests(digests) and all(type(each) is int for each in (*were_ms, *times_ms)):
+                    return cls(digests, were_ms, times_ms)
         return None
 
 
@@ -212,12 +213,11 @@ class KeyTimes(UncachedTable):
         return BindResult((created_ms,))
 
     def _rebind(self, command: RebindKeys, term: int, index: int) -> BindResult:
-        is_accepted = self.accepts(command.created_ms)
         times_ms = []
-        for digest, was_ms in zip(command.digests, command.were_ms, strict=True):
+        for digest, was_ms, created_ms in zip(*command, strict=True):
             known_ms = self.get_time_ms(digest)
-            if is_accepted and known_ms in (None, was_ms):
-                known_ms = command.created_ms
+            if known_ms is None or (known_ms == was_ms and self.accepts(created_ms)):
+                known_ms = created_ms
                 self.pending.puts[digest] = KeyTime(digest, known_ms)
             times_ms.append(known_ms)
         return BindResult(tuple(times_ms))

@@ -237,9 +237,9 @@ class KeyTimesModel(TableModel):
                 is_new = self.times_ms.setdefault(digest, None) is None
                 if is_new and created_ms >= horizon_ms and (is_given or self.gap is None):
                     self.times_ms[digest] = created_ms
-            case RebindKeys(digests, were_ms, created_ms):
-                for digest, was_ms in zip(digests, were_ms, strict=True):
-                    if created_ms >= horizon_ms and self.times_ms.get(digest) in (None, was_ms):
+            case RebindKeys(digests, were_ms, times_ms):
+                for digest, was_ms, created_ms in zip(digests, were_ms, times_ms, strict=True):
+                    if self.times_ms.get(digest) in ((None, was_ms) if created_ms >= horizon_ms else (None,)):
                         self.times_ms[digest] = created_ms
             case ExpireKeys(digests, before_ms):
                 for digest in digests:
