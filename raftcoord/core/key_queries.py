@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from raftcoord.core.outcome_queries import AppliedState, Propose, Query, read_barrier
@@ -34,13 +34,34 @@ class ClusterTime(NamedTuple):
         known_ms = self._list_known_ms()
         return known_ms[min((len(self.offsets_ms) + 1) // 2, len(known_ms) - 1)]
 
+    @property
+    def has_majority(self) -> bool:
+        """Whether the clocks of a majority are known. Otherwise all known ones may be wrong."""
+        return 2 * len(self._list_known_ms()) > len(self.offsets_ms) + 1
+
     def is_after_majority(self, time_ms: int) -> bool:
         """Return whether a majority of the clocks is known to be earlier than ``time_ms``."""
         return 2 * sum(each < time_ms for each in self._list_known_ms()) > len(self.offsets_ms) + 1
 
 
+def _await_clocks(read_time: Callable[[], ClusterTime]) -> Query[ClusterTime]:
+    """Return the time once a majority's clocks are known. A key with a time in the future could not run until then."""
+    if not read_time().has_majority:
+        yield from read_barrier(_UNCONFIRMED_MESSAGE)
+    time = read_time()
+    if not time.has_majority:
+        raise Unavailable(
+            "nothing was attempted, because this node cannot compare its clock with a majority; try again"
+        )
+    return time
+
+
 def bind_key(
-    applied: AppliedState, digest: bytes, given_ms: int | None, time: ClusterTime, clocks: ClockBounds
+    applied: AppliedState,
+    digest: bytes,
+    given_ms: int | None,
+    read_time: Callable[[], ClusterTime],
+    clocks: ClockBounds,
 ) -> Query[int | None]:
     """Return the key's time. If it has none, bind it to ``given_ms``, or else to the present.
 
@@ -57,6 +78,7 @@ def bind_key(
     if known_ms is not None and given_ms in (None, known_ms) and keys.accepts(known_ms):
         return known_ms
 
+    time = (yield from _await_clocks(read_time)) if given_ms is None else read_time()
     created_ms = time.reached_ms if given_ms is None else given_ms
     if created_ms > time.reached_ms + clocks.future_ms_max:
         if not time.is_after_majority(created_ms - clocks.future_ms_max):
@@ -79,9 +101,13 @@ def bind_key(
     return bound_ms
 
 
-def rebind_keys(applied: AppliedState, command: RebindKeys, now_ms: int) -> Query[tuple[int | None, ...]]:
-    """Propose ``command``, whose new time is ``now_ms``, and return the time that each key has afterwards."""
+def rebind_keys(
+    applied: AppliedState, command: RebindKeys, read_time: Callable[[], ClusterTime]
+) -> Query[tuple[int | None, ...]]:
+    """Propose ``command``, with the present instead of each time 0. Return the time that each key has afterwards."""
     yield from read_barrier(_UNCONFIRMED_MESSAGE)
+    now_ms = (yield from _await_clocks(read_time)).reached_ms
+    command = command._replace(times_ms=tuple(each or now_ms for each in command.times_ms))
     if not applied.ledger[KeyTimes].accepts(now_ms):
         raise Unavailable(_NO_TIME_MESSAGE)
     try:

@@ -30,7 +30,7 @@ class KeyHandlers:
 
     def bind(self, request: BindKeyRequest, caller: Caller, answer: OnAnswer) -> None:
         digest = bytes.fromhex(request.digest)
-        query = key_queries.bind_key(self._replica, digest, request.created_ms, self._read_time(), self._env.clocks)
+        query = key_queries.bind_key(self._replica, digest, request.created_ms, self._read_time, self._env.clocks)
         self._handlers.run_query(query, map_result(self._describe, answer), request.timeout_ms)
 
     def find(self, request: FindKeyRequest, caller: Caller, answer: OnAnswer) -> None:
@@ -44,9 +44,8 @@ class KeyHandlers:
     def rebind(self, request: RebindKeysRequest, caller: Caller, answer: OnAnswer) -> None:
         digests = tuple(bytes.fromhex(each.digest) for each in request.keys)
         were_ms = tuple(each.was_ms for each in request.keys)
-        now_ms = self._read_time().reached_ms
-        times_ms = tuple(each.committed_ms or now_ms for each in request.keys)
-        query = key_queries.rebind_keys(self._replica, RebindKeys(digests, were_ms, times_ms), now_ms)
+        times_ms = tuple(each.committed_ms for each in request.keys)
+        query = key_queries.rebind_keys(self._replica, RebindKeys(digests, were_ms, times_ms), self._read_time)
         self._handlers.run_query(query, map_result(lambda times_ms: {"times_ms": list(times_ms)}, answer))
 
     def allow(self, request: AllowKeysRequest, caller: Caller, answer: OnAnswer) -> None:

@@ -17,8 +17,9 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.key_times import BindKey
+from raftcoord.core.tables.sagas import BeginStep
 from raftcoord.core.tables.version import KEYS_VERSION, RaiseVersion
-from raftcoord.errors import ForgottenTxid, FutureTxid, NotYet
+from raftcoord.errors import ForgottenTxid, FutureTxid, NotYet, Unavailable
 from raftcoord.types import NodeName
 from tests.node.local_consensus import CLUSTER, Log
 from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Clock, Served, serving
@@ -100,6 +101,23 @@ async def test_node_with_a_wrong_clock_binds_the_time_of_the_majority() -> None:
     async with open_shop() as shop:
         shop.nodes[0].consensus.offsets = {NodeName("n2"): -HOUR_MS, NodeName("n3"): -HOUR_MS}
         assert (await shop.clients[0].submit(ORDER, key="order")).txid.ms == NOW_MS - HOUR_MS
+
+
+async def test_node_that_knows_only_its_own_clock_chooses_no_time() -> None:
+    async with open_shop() as shop:
+        shop.nodes[0].consensus.offsets = {NodeName("n2"): None, NodeName("n3"): None}
+        with pytest.raises(Unavailable, match="compare its clock"):
+            await shop.clients[0].submit(ORDER, key="order")
+        assert not shop.nodes[0].proposed(BindKey)
+
+
+async def test_aborted_saga_waits_for_the_step_of_a_duplicate() -> None:
+    async with open_shop() as shop:
+        txid = txid_for("order", NOW_MS)
+        shop.log.append(BeginStep(txid, "seats", 7))
+        shop.seats.script["abort"] = SILENCE
+        shop.bank.leave()
+        assert "seats" in (await shop.clients[0].saga(ORDER, txid=txid, wait="completed")).outstanding
 
 
 async def test_key_outlives_its_decision_and_pays_nothing() -> None:

@@ -165,6 +165,9 @@ class BookingWorkload(Workload):
             self._count(f"{order.kind} {type(error).__name__}")
             # A horizon in the future can refuse the present for longer than the run lasts.
             is_refusing = self._invariants.ledger_model[HorizonModel].horizon_ms > world.now_ms
+            # So can the time that a majority of wrong clocks has bound.
+            wrong_clocks = sum(bool(world.machines[node].were_ms) for node in world.nodes)
+            is_refusing |= isinstance(error, FutureTxid) and 2 * wrong_clocks > len(world.nodes)
             order.is_forgotten |= isinstance(error, ForgottenTxid) or is_refusing
             if self._keys.gap is not None:  # the simulated callers never drop a key's time, so this is safe
                 with suppress(RaftcoordError):
