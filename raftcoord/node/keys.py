@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from raftcoord._internal.env import Env
+from raftcoord.api.key_txids import SubmitKey, compute_key_digest
 from raftcoord.api.keys import AllowKeysRequest, BindKeyRequest, BoundKey, FindKeyRequest, RebindKeysRequest
-from raftcoord.client.keys import SubmitKey, compute_key_digest
 from raftcoord.core import key_queries
 from raftcoord.core.outcome_queries import READ_BARRIER_FAILED_MESSAGE
 from raftcoord.core.tables.key_times import KeyTimes, RebindKeys

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from raftcoord import COMMIT, Client, testing, txid_for
 from raftcoord._internal.env import wall_ms
 from raftcoord.api import operations
-from raftcoord.client.keys import compute_key_digest
+from raftcoord.api.key_txids import compute_key_digest
 from raftcoord_cli.main import main
 
 HOUR_MS = 3_600_000

@@ -175,6 +175,8 @@ def of_type(hint: Any) -> SearchStrategy[Any]:
     return _OF_TYPE[hint]
 
 
+_BYTES: Final = st.sampled_from([b"a" * 16, b"b" * 16]) | st.binary(max_size=40)
+"""The first two are digests of keys."""
 _OF_TYPE: Final[dict[Any, SearchStrategy[Any]]] = {
     TxId: txids,
     TicketKey: st.builds(TicketKey, names, names, times | ints),
@@ -183,7 +185,8 @@ _OF_TYPE: Final[dict[Any, SearchStrategy[Any]]] = {
     str | None: st.none() | names,
     tuple[str, ...] | None: st.none() | st.lists(names, max_size=4).map(tuple),
     int: times | ints,
-    bytes: st.binary(max_size=40),
+    bytes: _BYTES,
+    bytes | None: st.none() | st.none() | _BYTES,
     bool: st.booleans(),
 }
 

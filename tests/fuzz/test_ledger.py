@@ -18,6 +18,7 @@ from raftcoord.core.tables.commits import RecordCommit
 from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
+from raftcoord.core.tables.key_times import BindKey, ExpireKeys, RebindKeys
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.sagas import BeginStep
 from raftcoord.core.tables.table import Changes, Command
@@ -58,6 +59,12 @@ damages = st.builds(Heuristic, txids, st.sampled_from("ab"), st.sampled_from(["b
 choices = st.builds(ChooseOutcome, txids, st.sampled_from("ab"), verdicts, st.just("ops"), st.just(6))
 latest = st.builds(RecordCommit, st.sampled_from("ab"), st.sampled_from([0, 9]), txids)
 begins = st.builds(BeginStep, txids, st.sampled_from("abc"), st.sampled_from([1, 2]))
+digests, moments = st.sampled_from([b"a" * 16, b"b" * 16]), st.sampled_from([txid.ms for txid in TXIDS])
+keys = st.one_of(
+    st.builds(BindKey, digests, moments, st.booleans()),
+    st.builds(RebindKeys, st.tuples(digests), st.tuples(moments), st.tuples(moments)),
+    st.builds(ExpireKeys, st.tuples(digests), moments),
+)
 seen = st.builds(Acknowledge, txids, st.sampled_from("ab"), st.sampled_from(["ops", ""]), st.just(6))
 pairs = st.lists(st.tuples(txids, branches), max_size=2).map(tuple)
 closes = st.builds(Close, pairs, st.just("ops"), st.just("gone"), st.just(7))
@@ -80,6 +87,7 @@ busy = st.one_of(
     choices,
     latest,
     begins,
+    keys,
 )
 """Commands that interact with each other, in realistic proportions."""
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
+from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable, separately
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import ensure_table
 from tests.databases.prepared_branches import stranded
@@ -109,11 +109,12 @@ def test_query_from_other_task_warns(client: Client, site: Site) -> None:
 
         other = asyncio.create_task(add("other"))
         async with atomic_block(client, {"cache_db": "cache"}):
-            async with atomic_block(client):
-                has_begun.set()
-                await asyncio.create_task(add("own"))
-                await site.account.objects.using("cache_db").acreate(name="own", amount=0)
-                await other
+            with separately():
+                async with atomic_block(client):
+                    has_begun.set()
+                    await asyncio.create_task(add("own"))
+                    await site.account.objects.using("cache_db").acreate(name="own", amount=0)
+                    await other
             await site.account.objects.using("cache_db").acreate(name="later", amount=0)
         await add("later")
 

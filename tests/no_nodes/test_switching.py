@@ -50,7 +50,8 @@ def test_keys_and_jobs_are_kept(shop: Shop, cluster_url: str, grows: bool, monke
         assert (provider.mails, provider.refunds) == ([], [])
         with connect(after, monkeypatch, worker=True) as new:  # both run, as in a rolling deploy
             assert new.run(shop.order, key="k") == paid
-            assert new.run(lambda tx: shop.order(tx, "jam"), key="other") == old.run(shop.order, key="other")
+            other = {"key": "other", "operation": "order"}
+            assert new.run(lambda tx: shop.order(tx, "jam"), **other) == old.run(shop.order, **other)
             until(lambda: len(provider.mails) == 2 and provider.refunds)
     assert (shop.orders, sorted(provider.mails), provider.refunds) == (["jam", "tea"], ["jam", "tea"], ["charge-2"])
 

@@ -12,7 +12,7 @@ pytest.importorskip("starlette")
 pytest.importorskip("prometheus_client")
 
 from raftcoord import txid_for
-from raftcoord.client.keys import compute_key_digest
+from raftcoord.api.key_txids import compute_key_digest
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.key_times import KeyGap
 from raftcoord.core.tables.version import NEWEST

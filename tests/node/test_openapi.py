@@ -16,8 +16,8 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from raftcoord import limits
+from raftcoord.api.key_txids import txid_for
 from raftcoord.api.operations import OPERATIONS
-from raftcoord.client.keys import txid_for
 from raftcoord.config import Address
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.version import NEWEST, RaiseVersion

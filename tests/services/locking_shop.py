@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from sqlalchemy import NullPool, create_engine, text
 
-from raftcoord import Aborted, Client, NotLocked, RaftcoordError, limits, testing
+from raftcoord import Aborted, Client, NotLocked, RaftcoordError, limits, separately, testing
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import ensure_table
 from raftcoord.integrations.sqlalchemy import JoinTicket, Session, attach
@@ -207,8 +207,10 @@ class Shop:
     def two_blocks(self, _: Any) -> None:
         engine = attach(create_engine(self._urls["stock"].replace(":", "+psycopg:", 1), poolclass=NullPool), "stock")
         with Session(engine, client=self._client) as first, Session(engine, client=self._client) as second:
-            self.call(first, "stock")
-            self.call(second, "points", self.work)
+            with separately():
+                self.call(first, "stock")
+            with separately():
+                self.call(second, "points", self.work)
             first.commit()
             with self.lock():
                 second.commit()

@@ -108,6 +108,7 @@ def test_read_only_session_has_no_idle_timeout(shop: Shop, my: MariaDbBank) -> N
 
 
 @POSTGRESQL
+@pytest.mark.filterwarnings("ignore:the step .* reads through its own transaction")  # to see the limit in the call
 def test_idle_timeout_covers_calls_and_undos_after_savepoint_rollback(shop: Shop, provider: Provider) -> None:
     seen: list[float] = []
     with shop.client.transaction(timeout=100) as tx:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import limits
-from raftcoord.client.keys import SubmitKey, compute_key_digest
+from raftcoord.api.key_txids import SubmitKey, compute_key_digest
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon

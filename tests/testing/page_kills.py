@@ -2,10 +2,9 @@
 
     python -m tests.testing.page_kills [--kills 200] [--dir DIRECTORY]
 
-The programs take messages from a queue, or forms from a browser that repeats each one until it has an answer. Before
-each run there is new input. The program is killed before its first step, then before its second, and so on. After each
-kill it starts again and must empty the queue. Each run is a forked process, because starting Python would take most
-of the time.
+The programs take messages from a queue. Before each run there is new input. The program is killed before its first
+step, then before its second, and so on. After each kill it starts again and must empty the queue. Each run is a forked
+process, because starting Python would take most of the time.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ TABLES = {
     "billing": f"CREATE TABLE accounts (name, amount); INSERT INTO accounts VALUES ('alice', {START});",
     "orders": "CREATE TABLE orders (message, amount);",
 }
-KINDS = ("databases", "participants", "forms")
+KINDS = ("databases", "participants")
 
 
 class Message:
@@ -76,20 +75,10 @@ def consumer(kind: str, directory: Path) -> Callable[..., None]:
     """The program of the page, with SQLite's placeholder."""
     program = block(f"python consume {kind}")
     names: dict[str, Any] = {f"{name}_pool": Pool(directory / name) for name in ("billing", "orders")}
+    sys.path.append(str(ROOT / "docs" / "examples"))  # the consumer imports set_aside.py
     exec(compile(program.replace("%s", "?"), str(PAGE), "exec"), names)
-    if kind == "forms":
-        return partial(browse, names["order"])
     consume: Callable[..., None] = names["consume"]
     return consume
-
-
-def browse(order: Callable[..., Any], client: Client, messages: Iterator[Message]) -> None:
-    """Send each form until it is answered, and then once more."""
-    for message in messages:
-        form = {"customer": "alice", "amount": str(AMOUNT), "key": message.text, "created_ms": str(message.created_ms)}
-        assert order(client, form).committed
-        assert order(client, form).committed
-        message.ack()
 
 
 def kill_before(step: int) -> None:

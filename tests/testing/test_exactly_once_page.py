@@ -19,7 +19,6 @@ EARLY = 100_000_000_000
     [
         pytest.param("databases", 20, marks=pytest.mark.slow("it kills at 20 points")),
         ("participants", 9),
-        ("forms", 6),
     ],
 )
 def test_consumer_pays_once_despite_kills(tmp_path: Path, kind: str, steps_min: int) -> None:

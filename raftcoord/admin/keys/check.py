@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftcoord.admin.keys.evidence import KeyReader
 from raftcoord.admin.keys.judgement import Judgement, KeyState, describe_partial_commit, judge_key
-from raftcoord.client.keys import SubmitKey
+from raftcoord.api.key_txids import SubmitKey
 from raftcoord.core.participant import BranchState
 from raftcoord.types import State, TxId
 

@@ -1,7 +1,7 @@
 """Checks each key under every time that it may have had, and binds the unpaid ones to a new time.
 
 A key's times are the one that its line has, the one in the ledger, and any under which a participant has committed or
-prepared it. The last are found because the end of a txid depends only on the key and the attempt (client/keys.py).
+prepared it. The last are found because the end of a txid depends only on the key and the attempt (api/key_txids.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftcoord.admin.keys.check import ATTEMPTS_MAX, KeyCheck, Track
 from raftcoord.admin.keys.evidence import KeyReader
 from raftcoord.admin.keys.judgement import Judgement, KeyState
 from raftcoord.api import operations
-from raftcoord.client.keys import SubmitKey, compute_key_digest, compute_txid_tail
+from raftcoord.api.key_txids import SubmitKey, compute_key_digest, compute_txid_tail
 from raftcoord.client.synchronous import Client
 from raftcoord.types import TxId
 

@@ -1,6 +1,6 @@
 """The time of each submit's key. The first time that is proposed for a key is the only one.
 
-The txids of a key's attempts are derived from the key and its time (client/keys.py). All callers of a key therefore
+The txids of a key's attempts are derived from the key and its time (api/key_txids.py). All callers of a key therefore
 share their attempts, even if they pass no time. A caller binds only a time that the ledger accepts.
 
 A binding is deleted only by a command, which the leader proposes when the key has expired and none of its decisions is
@@ -42,7 +42,7 @@ LOWERED_HORIZON: Final = "lowered-horizon"
 
 
 class KeyTime(NamedTuple):
-    """The binding of the key with this ``digest`` (client/keys.py) to a Unix time."""
+    """The binding of the key with this ``digest`` (api/key_txids.py) to a Unix time."""
 
     digest: bytes
     created_ms: int

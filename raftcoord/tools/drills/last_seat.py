@@ -15,7 +15,7 @@ from typing import Final
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.loops import wait_until
 from raftcoord.api.fields import COMPLETED
-from raftcoord.client.keys import txid_for
+from raftcoord.api.key_txids import txid_for
 from raftcoord.client.transport.leader import ANY, LEADER
 from raftcoord.errors import RaftcoordError
 from raftcoord.tools.drills import last_seat_callers as callers

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
 
+from raftcoord.api.key_txids import compute_key_digest
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.keys import compute_key_digest
 from raftcoord.core.tables.version import DIGESTS_VERSION
 from raftcoord.errors import (
     AbortCause,

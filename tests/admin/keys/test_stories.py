@@ -14,7 +14,7 @@ from raftcoord.admin.keys import evidence
 from raftcoord.admin.keys.check import KeyCheck
 from raftcoord.admin.keys.evidence import read_attempts
 from raftcoord.admin.keys.judgement import KeyEvidence, KeyState, judge_key
-from raftcoord.client.keys import SubmitKey
+from raftcoord.api.key_txids import SubmitKey
 from raftcoord.core.participant import TABLE, Ask, BranchState, state_without_record
 from raftcoord.errors import AbortCause
 from raftcoord.types import Answer, State, TxId

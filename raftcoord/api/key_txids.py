@@ -9,7 +9,9 @@ The application can pass one, and the ledger binds the key to its first time (co
 - If the time is too far ahead of the nodes' clocks, the nodes reject the txid and run nothing.
 
 An abort is permanent too. A retry needs a new txid, and may start only after the previous one is recorded as ABORTED.
-transport/attempts.py does that. ``txid_for`` must never change, because a repeat finds the earlier attempts with it.
+client/transport/attempts.py does that.
+
+``txid_for`` must never change, because a repeat finds the earlier attempts with it.
 """
 
 from __future__ import annotations
@@ -19,7 +21,6 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from raftcoord.client.transport.deadlines import ATTEMPTS, validate_attempts
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
@@ -44,7 +45,7 @@ def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
         txid = txid_for(f"pay {payment.id}", created_ms=payment.requested_ms)
         outcome = client.submit({"payments": {"cents": 300}}, txid=txid)
     """
-    _check_key(key)
+    check_key(key)
     if not isinstance(created_ms, int) or not _TIMESTAMP_MS_MIN <= created_ms <= _TIMESTAMP_MS_MAX:
         raise LocalProtocolError(
             f"created_ms must be an integer, the key's creation time in Unix milliseconds, got {created_ms!r:.60}"
@@ -75,7 +76,8 @@ def unquote_key(header: str) -> str:
     return re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else header.strip()
 
 
-def _check_key(key: object) -> None:
+def check_key(key: object) -> None:
+    """Raise LocalProtocolError unless ``key`` is a valid key."""
     if type(key) is not str or not key:
         raise LocalProtocolError(f"key must be a non-empty string that identifies the work, got {key!r:.60}")
 
@@ -110,33 +112,3 @@ class SubmitKey(NamedTuple):
     def txid(self, attempt: int) -> TxId:
         """Return the txid of an attempt. The first has the number 0."""
         return txid_for(self.key, self.created_ms, attempt)
-
-
-class RetryOptions(NamedTuple):
-    """The validated ``attempts``, ``key`` and ``created_ms`` of a call."""
-
-    attempts: int
-    key: str | None
-    created_ms: int | None
-
-
-def parse_retry_options(
-    txid: TxId | str | None, key: str | None, created_ms: int | None, attempts: int | None
-) -> RetryOptions | None:
-    """Validate the options of a submit. Return None if it has none of them."""
-    has_key = key is not None or created_ms is not None
-    if not has_key and attempts is None:
-        return None
-    if txid is not None:
-        raise LocalProtocolError(
-            "txid cannot be combined with key, created_ms or attempts, because each attempt needs its own txid. "
-            "To make the call safe to repeat, pass key instead of txid"
-        )
-    count = ATTEMPTS if attempts is None else validate_attempts(attempts)
-    if created_ms is None:
-        if key is not None:
-            _check_key(key)
-        return RetryOptions(count, key, None)
-    if key is None:
-        raise LocalProtocolError("created_ms requires a key, which names the request")
-    return RetryOptions(count, *SubmitKey.validate(key, created_ms))
