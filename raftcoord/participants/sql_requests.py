@@ -2,7 +2,8 @@
 
 A request writes its branch's row, calls the user's function in a savepoint, and commits both. Several requests can
 share the transaction. A single request first tries its write, which is sent with BEGIN, and reads the row only if
-that write finds an unexpected state. The requests of a group read their rows first, with one query.
+that write finds an unexpected state. The requests of a group read their rows first, with one query. Queued
+requests that do not share a transaction form a chain (chain.py).
 
 Unless the class declares that it locks its rows, the transaction first takes the lock of the participant's instances
 (databases/instance_lock.py).
@@ -13,8 +14,8 @@ from __future__ import annotations
 import abc
 import logging
 import math
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property, partial
 from typing import Any, ClassVar, Final
 
 from raftcoord import limits
@@ -24,10 +25,11 @@ from raftcoord.core.participant import Action, BranchState, state_without_record
 from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.databases.failures import is_driver_error, transient_cause, unwrap_error
 from raftcoord.databases.instance_lock import InstanceLock
-from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.programs import ConnectionLost, SqlError, Statement, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants import votes
+from raftcoord.participants.chain import CHAINED_TEXT_MAX, Chain, Opening
 from raftcoord.participants.connections import (
     CommitUnconfirmed,
     DatabaseNotReady,
@@ -49,7 +51,7 @@ from raftcoord.participants.interface import (
     Request,
     failure_of,
 )
-from raftcoord.participants.local_transaction import SAVEPOINT, LocalTransaction, OwnRow
+from raftcoord.participants.local_transaction import SAVEPOINT, LocalTransaction, OwnRow, PlanMissing
 from raftcoord.participants.managed import (
     GROUP_COMMIT_S,
     ManagedParticipant,
@@ -61,7 +63,7 @@ from raftcoord.participants.managed import (
 from raftcoord.participants.orm import QueryInterrupted, is_accepted
 from raftcoord.participants.outages import error_chain
 from raftcoord.participants.pending import MissingRow
-from raftcoord.participants.records import Records, StoreGuard
+from raftcoord.participants.records import Records, RowWrite, StoreGuard
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import TxId, Vote, VoteKind
@@ -217,7 +219,8 @@ class SqlRequests(ManagedParticipant):
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
         """An outcome that waits for another instance has not failed. It gets no reply, and so stays in the queue."""
-        replies = super()._serve_each(requests)
+        serve_each = super()._serve_each
+        replies = self._chain.serve(list(requests), lambda request: serve_each([request]), GROUP_COMMIT_S)
         if not self._current_branches.is_served:
             return replies
         return [
@@ -238,6 +241,50 @@ class SqlRequests(ManagedParticipant):
                 _LONG_WAIT_S,
             )
 
+    # -- the chain ------------------------------------------------------------------------------------------------
+
+    @cached_property
+    def _chain(self) -> Chain:
+        return Chain()
+
+    def _plan_following(self, local: LocalTransaction, guard: StoreGuard) -> Callable[[], Statement] | None:
+        """Return the function that opens the next request in the round trip of the COMMIT of ``local``, or None."""
+        session = local.session
+        request = self._chain.take_following()
+        if request is None or self._first_parameter != "connection" or not session.can_chain():
+            return None
+        text = ""
+        if isinstance(request, Prepare):
+            if not self._is_probably_new(session, request):
+                return None
+            try:
+                text = StoredBranch.from_payload(request.payload).text
+            except Exception:  # the request itself reports it
+                return None
+        if len(text) > CHAINED_TEXT_MAX:
+            return None
+
+        def open_following() -> Statement:
+            following = self._begin(session, [request])
+            next_guard = self._make_guard_after(local, guard)
+            write = self._make_first_write(session, request, text, next_guard)
+            self._chain.opening = Opening(request, following, next_guard, write)
+            return following.begin_early(write.statement)
+
+        return open_following
+
+    def _make_guard_after(self, local: LocalTransaction, guard: StoreGuard) -> StoreGuard:
+        """Return the guard that ``_make_guard`` will return when ``local``, which has checked ``guard``, commits."""
+        expected = self._get_history().get_expected()
+        for request in local.kept:
+            if isinstance(request, Prepare):
+                seen = {txid for txid, state in guard.expected.items() if state is BranchState.PREPARED}
+                expected = {txid: state for txid, state in expected.items() if txid not in seen}
+                expected[request.txid] = BranchState.PREPARED
+            elif isinstance(request, Commit):
+                expected[request.txid] = BranchState.COMMITTED
+        return StoreGuard(guard.identity, expected)
+
     # -- the transaction ------------------------------------------------------------------------------------------
 
     def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
@@ -245,13 +292,14 @@ class SqlRequests(ManagedParticipant):
 
         A group that violates a deferred constraint gets no replies, because the error does not identify the request.
         """
-        limit_s = max(map(self._time_limit_s, batch))
-        lock = self._choose_lock(batch, limit_s)
-        local = LocalTransaction(session, limit_s, self._ended_by, lock, checks_every_call=self._changes_isolation)
-        guard = self._make_guard()
+        opening = self._chain.take_opening(session, batch[0])
+        local = self._begin(session, batch) if opening is None else opening.local
+        guard = self._make_guard() if opening is None else opening.guard
         with session.hold_writes(local.is_rolled_back):
             try:
-                replies = self._commit(local, batch, self._serve_requests(local, batch, guard), guard)
+                replies = self._commit(local, batch, self._serve_requests(local, batch, guard, opening), guard)
+            except PlanMissing:
+                return self._serve_in_transaction(session, batch)
             except LockRefused:
                 self._warn_of_long_wait()
                 raise
@@ -265,6 +313,11 @@ class SqlRequests(ManagedParticipant):
         self._waiting_since = None
         self._end_request(session, replies)  # now, because an ORM's hooks can take any time
         return replies
+
+    def _begin(self, session: DriverSession, batch: Sequence[Request]) -> LocalTransaction:
+        limit_s = max(map(self._time_limit_s, batch))
+        lock = self._choose_lock(batch, limit_s)
+        return LocalTransaction(session, limit_s, self._ended_by, lock, checks_every_call=self._changes_isolation)
 
     def _end_request(self, session: DriverSession, replies: Replies) -> None:
         """Release the lock, and restore the session. The work is done, so an error affects only the session."""
@@ -294,15 +347,21 @@ class SqlRequests(ManagedParticipant):
                 exc_info=error,
             )
 
-    def _serve_requests(self, local: LocalTransaction, batch: Sequence[Request], guard: StoreGuard) -> Replies:
+    def _serve_requests(
+        self, local: LocalTransaction, batch: Sequence[Request], guard: StoreGuard, opening: Opening | None
+    ) -> Replies:
+        early_write = None if opening is None else opening.write
         rows = _BranchRows(local, self._records, batch, self._retention_ms, self._last_group_size, guard)
         replies: Replies = []
         for request in batch:
             try:
-                if isinstance(request, Prepare):
-                    replies.append((request, self._serve_prepare(local, request, rows)))
+                if not isinstance(request, Prepare):
+                    replies.append((request, self._serve_outcome(local, request, rows, early_write)))
+                elif early_write is not None:
+                    replies.append((request, self._serve_chained_prepare(local, request, rows, early_write)))
                 else:
-                    replies.append((request, self._serve_outcome(local, request, rows)))
+                    is_probably_new = rows.is_alone and self._is_probably_new(local.session, request)
+                    replies.append((request, self._serve_prepare(local, request, rows, is_probably_new)))
             except Exception as error:
                 affects_all = isinstance(error, TransactionEnded | LockRefused | IsolationChanged)
                 if rows.is_alone or affects_all or self._is_transient(local.session, error):
@@ -321,8 +380,9 @@ class SqlRequests(ManagedParticipant):
         session = local.session
         if session.commit_through_orm is not None and not is_accepted(replies[0][1]):
             session.commit_through_orm = None  # the ORM's commit listeners must not run
+        limit_s = max(self._time_limit_s(request) for request, _ in replies)
         try:
-            local.commit(max(self._time_limit_s(request) for request, _ in replies))
+            local.commit(limit_s, self._plan_following(local, guard))
         except SqlError as error:
             is_violation = error.code.startswith((*_VIOLATION_CODES, *_TRIGGER_CODES))
             if not is_violation or not any(isinstance(each, Prepare) for each in batch):
@@ -349,9 +409,17 @@ class SqlRequests(ManagedParticipant):
 
     # -- one request ----------------------------------------------------------------------------------------------
 
-    def _serve_prepare(self, local: LocalTransaction, request: Prepare, rows: _BranchRows) -> Vote:
+    def _make_first_write(self, session: DriverSession, request: Request, text: str, guard: StoreGuard) -> RowWrite:
+        """Return the write that a single request tries before it reads its row. ``text`` is that of a new branch."""
+        if isinstance(request, Prepare):
+            return self._records.make_insert(session, request.txid, clock_ms(), text, guard)
+        _, final = outcome_transition(request, BranchState.PREPARED)
+        return self._records.make_update(session, request.txid, final, clock_ms(), guard.identity)
+
+    def _serve_prepare(
+        self, local: LocalTransaction, request: Prepare, rows: _BranchRows, is_probably_new: bool
+    ) -> Vote:
         """Insert the branch's row and run its work, unless the prepare is repeated, invalid or late."""
-        is_probably_new = rows.is_alone and self._is_probably_new(local.session, request)
         if not is_probably_new and (vote := self._repeat_vote(local, request, rows)) is not None:
             return vote
         try:
@@ -361,10 +429,9 @@ class SqlRequests(ManagedParticipant):
             return self._vote_after_error(local.session, error) if vote is None else vote
         is_visible = None
         if is_probably_new:
-            with local.round_trip(SAVEPOINT) as ahead:
-                is_visible = self._records.add_if_new(
-                    local.session, request.txid, clock_ms(), stored.text, ahead, rows.guard
-                )
+            write = self._make_first_write(local.session, request, stored.text, rows.guard)
+            if local.write_first(write.statement).touched == 1:
+                is_visible = write.is_visible
         if is_visible is None:
             if (vote := self._repeat_vote(local, request, rows)) is not None:
                 return vote
@@ -373,11 +440,21 @@ class SqlRequests(ManagedParticipant):
             with local.round_trip(SAVEPOINT) as ahead:
                 is_visible = self._records.add_marked(local.session, request.txid, clock_ms(), stored.text, ahead)
         local.own_row = OwnRow(request, is_visible)
-        # The write may have waited for a lock, or for a pooler's connection.
-        if request.deadline_ms <= clock_ms() or local.began_late:
+        return self._run_and_vote(local, request, stored, payload, stored.text)
+
+    def _serve_chained_prepare(
+        self, local: LocalTransaction, request: Prepare, rows: _BranchRows, write: RowWrite
+    ) -> Vote:
+        """Like ``_serve_prepare``, if the previous COMMIT has carried ``write``. The payload is not validated yet."""
+        if local.write_first(write.statement).touched != 1:
+            return self._serve_prepare(local, request, rows, is_probably_new=False)
+        local.own_row = OwnRow(request, write.is_visible)
+        try:
+            stored, payload = self._new_branch(request)
+        except Exception as error:
             local.roll_back(request)
-            return votes.late_vote()
-        return self._run_and_vote(local, request, stored, payload)
+            return self._vote_after_error(local.session, error)
+        return self._run_and_vote(local, request, stored, payload, write.text)
 
     def _is_probably_new(self, session: DriverSession, request: Prepare) -> bool:
         """Return whether to insert the branch's row without reading it first."""
@@ -396,8 +473,14 @@ class SqlRequests(ManagedParticipant):
             self._touch_branch(local, request.txid, state)
         return vote
 
-    def _run_and_vote(self, local: LocalTransaction, request: Prepare, stored: StoredBranch, payload: Any) -> Vote:
+    def _run_and_vote(
+        self, local: LocalTransaction, request: Prepare, stored: StoredBranch, payload: Any, inserted_text: str
+    ) -> Vote:
         """Run the work of a branch whose row was just inserted, and end its savepoint."""
+        # The write may have waited for a lock, or for a pooler's connection.
+        if request.deadline_ms <= clock_ms() or local.began_late:
+            local.roll_back(request)
+            return votes.late_vote()
         try:
             returned = self._run_branch_work(local.session, request, payload)
             if returned is not None:
@@ -412,22 +495,27 @@ class SqlRequests(ManagedParticipant):
                 local.session.discard_prepared_statements()
             return vote
         writes = []
-        if stored.result and local.session.binds_values:  # a deferred statement cannot have parameters
-            self._records.store_result(local.session, request.txid, stored.text)
-        elif stored.result:
-            writes.append(self._records.store_result_sql(request.txid, stored.text))
+        text = stored.text
+        if text != inserted_text and local.session.binds_values:  # a deferred statement cannot have parameters
+            self._records.store_result(local.session, request.txid, text)
+        elif text != inserted_text:
+            writes.append(self._records.store_result_sql(request.txid, text))
         local.release(request, writes)
         return Vote.yes(stored.plain_result())
 
-    def _serve_outcome(self, local: LocalTransaction, request: Commit | Abort, rows: _BranchRows) -> Reply:
-        """End the branch's row and apply the outcome, unless the branch is not prepared."""
+    def _serve_outcome(
+        self, local: LocalTransaction, request: Commit | Abort, rows: _BranchRows, write: RowWrite | None
+    ) -> Reply:
+        """End the branch's row and apply the outcome, unless the branch is not prepared.
+
+        ``write`` is given if the previous COMMIT has carried it.
+        """
         _, final = outcome_transition(request, BranchState.PREPARED)
         ended = None
         if rows.is_alone and local.session.at_once:  # otherwise, reading first takes no more round trips
-            with local.round_trip(SAVEPOINT) as ahead:
-                ended = self._records.end_and_read(
-                    local.session, request.txid, final, clock_ms(), ahead, rows.guard.identity
-                )
+            write = write or self._make_first_write(local.session, request, "", rows.guard)
+            if found := local.write_first(write.statement).rows:
+                ended = to_text(found[0][0]), write.is_visible
         if ended is None:
             state, text = rows.read(request)
             if state is not BranchState.PREPARED:

@@ -40,6 +40,12 @@ class Proxy:
         """Like ``silence``, but new connections work."""
         self._silenced = frozenset(self._sockets)
 
+    def cut_responses(self) -> None:
+        """Close the open connections towards their clients. A request that is being forwarded still arrives."""
+        for near in self._sockets[::2]:
+            with contextlib.suppress(OSError):
+                near.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         for each in [self._listening, *self._sockets]:
             with contextlib.suppress(OSError):

@@ -1,0 +1,64 @@
+"""Sends several queries in one write on a PyMySQL connection, and reads their responses.
+
+Unlike the parts of a compound statement, a query runs even if an earlier one has failed. The functions that end in
+``_sql`` return queries for which that is harmless. They keep the start and the end of a transaction plain, because SQL
+proxies follow transactions by reading those statements.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftcoord.databases.programs import Result
+
+PRIVATE_NAMES: Final = "_write_bytes _next_seq_id"
+COM_QUERY: Final = 3
+"""COM_QUERY in the MySQL protocol."""
+SQL_LENGTH_MAX: Final = 1_000_000
+"""The longest text of a pipeline. Each query must fit into one packet."""
+
+_REQUIRE_TRANSACTION: Final = "IF NOT @@in_transaction THEN RELEASE SAVEPOINT raftcoord_none; END IF"
+
+
+def compound_sql(statements: Sequence[str]) -> str:
+    """Return one statement that runs ``statements`` until one fails. MySQL has this only in stored programs."""
+    return f"BEGIN NOT ATOMIC {'; '.join(statements)}; END"
+
+
+def begin_sql(statements: Sequence[str]) -> list[str]:
+    """Return the queries that begin a transaction, and run ``statements`` only if that has succeeded."""
+    return ["START TRANSACTION", compound_sql([_REQUIRE_TRANSACTION, *statements])]
+
+
+def commit_sql(statements: Sequence[str]) -> list[str]:
+    """Return the queries that commit if ``statements`` succeed, and otherwise roll back."""
+    return [compound_sql([*statements, "COMMIT"]), "ROLLBACK"]
+
+
+def is_idle(connection: Any) -> bool:
+    """Return whether the connection is open, and has read all of its last response."""
+    result = connection._result
+    return bool(connection.open) and (result is None or not (result.unbuffered_active or result.has_next))
+
+
+def send(connection: Any, queries: Sequence[str]) -> None:
+    """Send the queries on an idle connection."""
+    texts = [sql.encode(connection.encoding) for sql in queries]
+    connection._write_bytes(b"".join(struct.pack("<iB", len(text) + 1, COM_QUERY) + text for text in texts))
+
+
+def read_response(connection: Any) -> Result:
+    """Return the result of the next query that was sent, or raise the driver's error."""
+    hook = vars(connection).pop("_read_packet", None)  # after an error, it would send a query between the responses
+    try:
+        connection._next_seq_id = 1
+        count = connection._read_query_result()
+        rows = list(connection._result.rows or ())
+        while connection._result.has_next:  # the status of a compound statement
+            connection.next_result()
+    finally:
+        if hook is not None:
+            connection._read_packet = hook
+    return Result(rows, None, count)

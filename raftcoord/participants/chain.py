@@ -1,0 +1,81 @@
+"""Lets the COMMIT of one queued request carry the first round trip of the next, which saves a third of them.
+
+The server runs the same statements in the same order as without a chain, and releases the instances' lock between the
+transactions. The next request's payload is validated, and its function is called, after that COMMIT has returned.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from raftcoord._internal.env import monotonic
+from raftcoord.databases.programs import ConnectionLost
+from raftcoord.databases.session import DriverSession
+from raftcoord.participants.dispatch import Replies
+from raftcoord.participants.interface import Request
+from raftcoord.participants.local_transaction import LocalTransaction
+from raftcoord.participants.records import RowWrite, StoreGuard
+
+CHAINED_TEXT_MAX: Final = 4_096
+"""The longest stored payload of a chained prepare. A typed payload is written twice, before and after validation."""
+
+
+class Opening(NamedTuple):
+    """The first round trip of a request, which begins its transaction and writes its branch's row."""
+
+    request: Request
+    local: LocalTransaction
+    guard: StoreGuard
+    write: RowWrite
+
+
+class Chain(threading.local):
+    """The requests that one thread is serving in a row."""
+
+    opening: Opening | None = None
+    """The opening that the last COMMIT has carried."""
+    _following: Request | None = None
+    _until = 0.0
+
+    def serve(self, requests: Sequence[Request], serve_one: Callable[[Request], Replies], limit_s: float) -> Replies:
+        """Serve requests in order, and begin no further one after ``limit_s``."""
+        replies: Replies = []
+        self._until = monotonic() + limit_s
+        try:
+            for request, following in zip_longest(requests, requests[1:]):
+                self._following = following
+                replies += serve_one(request)
+                has_begun_following = self.opening is not None and self.opening.request is following
+                if monotonic() >= self._until and not has_begun_following:
+                    break
+        finally:
+            self._following = None
+            with suppress(ConnectionLost):
+                self._discard_opening()
+        return replies
+
+    def take_following(self) -> Request | None:
+        """Return the request that the next COMMIT may begin. A retry of that COMMIT's transaction gets None."""
+        following, self._following = self._following, None
+        return following if monotonic() < self._until else None
+
+    def take_opening(self, session: DriverSession, request: Request) -> Opening | None:
+        """Return the opening if it belongs to ``request`` and is still open. Otherwise, roll it back."""
+        opening = self.opening
+        if opening is None:
+            return None
+        is_same = type(opening.request) is type(request) and opening.request == request
+        if is_same and opening.local.session is session and session.early_response is not None:
+            self.opening = None
+            return opening
+        self._discard_opening()
+        return None
+
+    def _discard_opening(self) -> None:
+        opening, self.opening = self.opening, None
+        if opening is not None and not opening.local.session.is_closed():
+            opening.local.session.discard_early_transaction()
