@@ -196,6 +196,12 @@ class ClusterPart(Participant):
         with self._whole.using(self._require_part()) as whole:
             whole._verify_history()
 
+    def _has_more_to_prune(self) -> bool:
+        if self._part is None:
+            return False
+        with self._whole.using(self._part) as whole:
+            return whole._has_more_to_prune()
+
     def _describe_durability_risk(self) -> str:
         return self._whole._describe_durability_risk()
 

@@ -247,6 +247,10 @@ class Participant(abc.ABC):
         """
         return ""
 
+    def _has_more_to_prune(self) -> bool:
+        """Return whether the last call of ``prepared`` has left expired branches, and should be repeated soon."""
+        return False
+
     def _count_invalid_payloads(self) -> int:
         """Return how many payloads this instance has refused because they do not fit its ``payload`` class."""
         return 0

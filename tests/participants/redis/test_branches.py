@@ -100,6 +100,17 @@ def test_pruned_branches_cannot_be_prepared_again(
     scripted.commit(kept)
 
 
+def test_full_sweep_asks_for_another(scripted: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.participants.redis.records._DELETE_BATCH", 1)
+    monkeypatch.setattr("raftcoord.participants.redis.records._DELETE_BATCHES_MAX", 2)
+    for _ in range(3):
+        scripted.abort(TxId.new())
+    monkeypatch.setattr(time, "time", (time.time() + 8 * 86_400).__float__)
+    for expected in True, False:
+        scripted.prepared()
+        assert scripted._has_more_to_prune() is expected
+
+
 def test_flushed_server_is_reported_and_not_written(server: Server, scripted: Scripted) -> None:
     original = scripted.identity()
     with pytest.raises(StorageError, match="flushed or replaced"):
