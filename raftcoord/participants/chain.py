@@ -1,7 +1,8 @@
 """Lets the COMMIT of one queued request carry the first round trip of the next, which saves a third of them.
 
 The server runs the same statements in the same order as without a chain, and releases the instances' lock between the
-transactions. The next request's payload is validated, and its function is called, after that COMMIT has returned.
+transactions. None of the user's code runs for the next request until that COMMIT has returned. A prepare's row has its
+validated payload, so a prepare is not chained if its payload's class has validators (passive_payloads.py).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import zip_longest
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftcoord._internal.env import monotonic
 from raftcoord.databases.programs import ConnectionLost
@@ -19,9 +20,10 @@ from raftcoord.participants.dispatch import Replies
 from raftcoord.participants.interface import Request
 from raftcoord.participants.local_transaction import LocalTransaction
 from raftcoord.participants.records import RowWrite, StoreGuard
+from raftcoord.participants.stored import StoredBranch
 
-CHAINED_TEXT_MAX: Final = 4_096
-"""The longest stored payload of a chained prepare. A typed payload is written twice, before and after validation."""
+CHAINED_TEXT_MAX: Final = 65_536
+"""The longest stored payload of a chained prepare. A server that refuses a longer one would also fail the COMMIT."""
 
 
 class Opening(NamedTuple):
@@ -31,6 +33,8 @@ class Opening(NamedTuple):
     local: LocalTransaction
     guard: StoreGuard
     write: RowWrite
+    branch: tuple[StoredBranch, Any] | None
+    """For a prepare, its record and the payload for its function."""
 
 
 class Chain(threading.local):

@@ -62,6 +62,7 @@ from raftcoord.participants.managed import (
 )
 from raftcoord.participants.orm import QueryInterrupted, is_accepted
 from raftcoord.participants.outages import error_chain
+from raftcoord.participants.passive_payloads import is_passive
 from raftcoord.participants.pending import MissingRow
 from raftcoord.participants.records import Records, RowWrite, StoreGuard
 from raftcoord.participants.stored import StoredBranch
@@ -253,25 +254,33 @@ class SqlRequests(ManagedParticipant):
         request = self._chain.take_following()
         if request is None or self._first_parameter != "connection" or not session.can_chain():
             return None
-        text = ""
-        if isinstance(request, Prepare):
-            if not self._is_probably_new(session, request):
-                return None
-            try:
-                text = StoredBranch.from_payload(request.payload).text
-            except Exception:  # the request itself reports it
-                return None
-        if len(text) > CHAINED_TEXT_MAX:
+        branch = None
+        if isinstance(request, Prepare) and (branch := self._validate_early(session, request)) is None:
             return None
+        text = "" if branch is None else branch[0].text
 
         def open_following() -> Statement:
             following = self._begin(session, [request])
             next_guard = self._make_guard_after(local, guard)
             write = self._make_first_write(session, request, text, next_guard)
-            self._chain.opening = Opening(request, following, next_guard, write)
+            self._chain.opening = Opening(request, following, next_guard, write, branch)
             return following.begin_early(write.statement)
 
         return open_following
+
+    def _validate_early(self, session: DriverSession, request: Prepare) -> tuple[StoredBranch, Any] | None:
+        """Return the record and payload of a prepare that can be chained, or None."""
+        if not (self._has_passive_payload and self._is_probably_new(session, request)):
+            return None
+        try:
+            stored, payload = self._validate_payload(request)
+        except Exception:  # the request itself reports it
+            return None
+        return (stored, payload) if len(stored.text) <= CHAINED_TEXT_MAX else None
+
+    @cached_property
+    def _has_passive_payload(self) -> bool:
+        return self.payload is None or is_passive(self.payload)
 
     def _make_guard_after(self, local: LocalTransaction, guard: StoreGuard) -> StoreGuard:
         """Return the guard that ``_make_guard`` will return when ``local``, which has checked ``guard``, commits."""
@@ -350,15 +359,14 @@ class SqlRequests(ManagedParticipant):
     def _serve_requests(
         self, local: LocalTransaction, batch: Sequence[Request], guard: StoreGuard, opening: Opening | None
     ) -> Replies:
-        early_write = None if opening is None else opening.write
         rows = _BranchRows(local, self._records, batch, self._retention_ms, self._last_group_size, guard)
         replies: Replies = []
         for request in batch:
             try:
                 if not isinstance(request, Prepare):
-                    replies.append((request, self._serve_outcome(local, request, rows, early_write)))
-                elif early_write is not None:
-                    replies.append((request, self._serve_chained_prepare(local, request, rows, early_write)))
+                    replies.append((request, self._serve_outcome(local, request, rows, opening)))
+                elif opening is not None:
+                    replies.append((request, self._serve_chained_prepare(local, request, rows, opening)))
                 else:
                     is_probably_new = rows.is_alone and self._is_probably_new(local.session, request)
                     replies.append((request, self._serve_prepare(local, request, rows, is_probably_new)))
@@ -440,21 +448,22 @@ class SqlRequests(ManagedParticipant):
             with local.round_trip(SAVEPOINT) as ahead:
                 is_visible = self._records.add_marked(local.session, request.txid, clock_ms(), stored.text, ahead)
         local.own_row = OwnRow(request, is_visible)
-        return self._run_and_vote(local, request, stored, payload, stored.text)
+        return self._run_and_vote(local, request, stored, payload)
 
     def _serve_chained_prepare(
-        self, local: LocalTransaction, request: Prepare, rows: _BranchRows, write: RowWrite
+        self, local: LocalTransaction, request: Prepare, rows: _BranchRows, opening: Opening
     ) -> Vote:
-        """Like ``_serve_prepare``, if the previous COMMIT has carried ``write``. The payload is not validated yet."""
-        if local.write_first(write.statement).touched != 1:
+        """Like ``_serve_prepare``, if the previous COMMIT has carried the insert."""
+        assert opening.branch is not None
+        if local.write_first(opening.write.statement).touched != 1:
             return self._serve_prepare(local, request, rows, is_probably_new=False)
-        local.own_row = OwnRow(request, write.is_visible)
+        local.own_row = OwnRow(request, opening.write.is_visible)
         try:
-            stored, payload = self._new_branch(request)
-        except Exception as error:
+            self._check_can_vote()
+        except VoteNo as refusal:
             local.roll_back(request)
-            return self._vote_after_error(local.session, error)
-        return self._run_and_vote(local, request, stored, payload, write.text)
+            return self._vote_after_error(local.session, refusal)
+        return self._run_and_vote(local, request, *opening.branch)
 
     def _is_probably_new(self, session: DriverSession, request: Prepare) -> bool:
         """Return whether to insert the branch's row without reading it first."""
@@ -473,9 +482,7 @@ class SqlRequests(ManagedParticipant):
             self._touch_branch(local, request.txid, state)
         return vote
 
-    def _run_and_vote(
-        self, local: LocalTransaction, request: Prepare, stored: StoredBranch, payload: Any, inserted_text: str
-    ) -> Vote:
+    def _run_and_vote(self, local: LocalTransaction, request: Prepare, stored: StoredBranch, payload: Any) -> Vote:
         """Run the work of a branch whose row was just inserted, and end its savepoint."""
         # The write may have waited for a lock, or for a pooler's connection.
         if request.deadline_ms <= clock_ms() or local.began_late:
@@ -495,25 +502,21 @@ class SqlRequests(ManagedParticipant):
                 local.session.discard_prepared_statements()
             return vote
         writes = []
-        text = stored.text
-        if text != inserted_text and local.session.binds_values:  # a deferred statement cannot have parameters
-            self._records.store_result(local.session, request.txid, text)
-        elif text != inserted_text:
-            writes.append(self._records.store_result_sql(request.txid, text))
+        if stored.result and local.session.binds_values:  # a deferred statement cannot have parameters
+            self._records.store_result(local.session, request.txid, stored.text)
+        elif stored.result:
+            writes.append(self._records.store_result_sql(request.txid, stored.text))
         local.release(request, writes)
         return Vote.yes(stored.plain_result())
 
     def _serve_outcome(
-        self, local: LocalTransaction, request: Commit | Abort, rows: _BranchRows, write: RowWrite | None
+        self, local: LocalTransaction, request: Commit | Abort, rows: _BranchRows, opening: Opening | None
     ) -> Reply:
-        """End the branch's row and apply the outcome, unless the branch is not prepared.
-
-        ``write`` is given if the previous COMMIT has carried it.
-        """
+        """End the branch's row and apply the outcome, unless the branch is not prepared."""
         _, final = outcome_transition(request, BranchState.PREPARED)
         ended = None
         if rows.is_alone and local.session.at_once:  # otherwise, reading first takes no more round trips
-            write = write or self._make_first_write(local.session, request, "", rows.guard)
+            write = opening.write if opening else self._make_first_write(local.session, request, "", rows.guard)
             if found := local.write_first(write.statement).rows:
                 ended = to_text(found[0][0]), write.is_visible
         if ended is None:

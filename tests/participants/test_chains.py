@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import count
-from typing import Any, ClassVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -31,19 +31,12 @@ pytestmark = pytest.mark.usefixtures("no_periodic_check")
 on_postgresql = pytest.mark.parametrize("kind", ["postgresql"])
 on_mariadb = pytest.mark.parametrize("kind", ["mariadb"])
 on_both = pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-_serials = count()
 
 
 @dataclass
 class Order:
     number: int
-    serial: int = field(default_factory=lambda: next(_serials))
-    on_validation: ClassVar[Callable[[Order], object]] = lambda self: None
-
-    def __post_init__(self) -> None:
-        self.on_validation()
-        if self.number < 0:
-            raise ValueError("the number is negative")
+    serial: int = 7
 
 
 class Journal(DatabaseParticipant):
@@ -94,7 +87,7 @@ def behind_proxy(url: str, on_request: Callable[[bytes], bytes]) -> Iterator[Jou
             yield participant
 
 
-def prepares(*numbers: int) -> list[Prepare]:
+def prepares(*numbers: object) -> list[Prepare]:
     return [Prepare(TxId.new(), {"number": number}, wall_ms() + 60_000) for number in numbers]
 
 
@@ -141,18 +134,55 @@ def test_round_trips_of_a_queue(url: str, size: int, expected: int) -> None:
 
 
 @on_both
-def test_payload_is_validated_once_after_the_previous_commit(
-    url: str, journal: Journal, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_validator_runs_once_after_the_previous_commit(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[int] = []
-    monkeypatch.setattr(Order, "on_validation", lambda order: seen.append(len(rows(url, "SELECT 1 FROM calls"))))
-    serve(journal, prepares(1, 2, 3))
+
+    class CheckedOrder(Order):
+        def __init__(self, number: int, serial: int = 7) -> None:
+            super().__init__(number, serial)
+            seen.append(len(rows(url, "SELECT 1 FROM calls")))
+
+    monkeypatch.setattr(Journal, "payload", CheckedOrder)
+    with closing(Journal("journal", url)) as journal:
+        serve(journal, prepares(1, 2, 3))
     assert seen == [0, 1, 2]
+
+
+@on_postgresql
+def test_function_may_leave_its_transaction_unable_to_write(url: str) -> None:
+    class Reading(Journal):
+        def reserve(self, connection: Any, order: Order) -> None:
+            calls.append(order.number)
+            connection.execute("SET TRANSACTION READ ONLY")
+
+    calls: list[int] = []
+    with closing(Reading("journal", url)) as journal:
+        assert all(serve(journal, prepares(1, 2, 3)))
+    assert calls == [1, 2, 3]
+
+
+@on_postgresql
+def test_notice_of_the_next_request_does_not_fail_a_commit(url: str, journal: Journal) -> None:
+    rows(url, "CREATE FUNCTION audit() RETURNS trigger AS 'BEGIN RAISE NOTICE ''x''; RETURN NEW; END' LANGUAGE plpgsql")
+    rows(url, "CREATE TRIGGER audit AFTER INSERT ON raftcoord_branches FOR EACH ROW EXECUTE FUNCTION audit()")
+    session = journal._sessions.get_session()
+    commit_orders(journal, 1, 2, 3)
+    assert not session.is_closed()
+
+
+@on_both
+def test_check_that_is_due_does_not_interrupt_a_chain(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.participants.durability.INTERVAL_S", 0)
+    trips: list[bytes] = []
+    with behind_proxy(url, lambda chunk: trips.append(chunk) or chunk) as journal:
+        trips.clear()
+        serve(journal, prepares(1, 2, 3))
+    assert sum(b"; SAVEPOINT raftcoord_branch" in each for each in trips) == 3
 
 
 @on_both
 def test_refused_repeated_and_late_requests_leave_nothing(url: str, journal: Journal) -> None:
-    first, invalid, refused, aborted, last = prepares(1, -1, 0, 4, 5)
+    first, invalid, refused, aborted, last = prepares(1, "two", 0, 4, 5)
     late = Prepare(TxId.new(), {"number": 6}, wall_ms() - 1)
     queue = [first, invalid, refused, first._replace(), Abort(aborted.txid), aborted, late, last, Commit(first.txid)]
     replies = serve(journal, [*queue, Commit(first.txid), Commit(last.txid)])
