@@ -23,6 +23,9 @@ class Stock(DatabaseParticipant):
     def reserve(self, connection, payload): return {"pid": os.getpid()}
     def confirm(self, connection, payload): pass
     def cancel(self, connection, payload): pass
+    def close(self):
+        super().close()
+        os.mkdir(f"closed-{os.getpid()}")
 
 serve_in_thread(lambda: Stock("stock", "sqlite:///stock.db"), "stock")
 PORT = int(os.environ["PORT"])
@@ -75,7 +78,8 @@ def test_only_process_that_runs_current_code_serves(server: str, reloads: bool, 
         parent = subprocess.Popen([sys.executable, "shop.py"], cwd=tmp_path, env=env, start_new_session=True)
         try:
             until(lambda: accepts(port))
-            until(lambda: (find_serving_pid() != parent.pid) == reloads)
+            if reloads:  # both processes serve until then
+                until((tmp_path / f"closed-{parent.pid}").exists)
             assert all((find_serving_pid() != parent.pid) == reloads for _ in range(10))
         finally:
             os.killpg(parent.pid, signal.SIGKILL)
