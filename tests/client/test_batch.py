@@ -36,25 +36,26 @@ ROOM = 4
 
 
 class Counter(ScriptedNode):
-    """Responds in reverse order once the concurrency limit is reached. ``open_max`` is the peak concurrency."""
+    """Collects requests for a moment, and responds in reverse order. ``open_max`` is the peak concurrency."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.open: list[tuple[Connection, int]] = []
         self.open_max = 0
-        self.left = 0
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         if method != "submit":
             return super().on_request(conn, request_id, method, params)
         self.open.append((conn, request_id))
         self.open_max = max(self.open_max, len(self.open))
-        self.left -= 1
-        if len(self.open) == ROOM or self.left == 0:
-            for waiting, number in reversed(self.open):
-                waiting.reply(number, committed())
-            self.open.clear()
+        if len(self.open) == 1:
+            asyncio.get_running_loop().call_later(0.05, self._respond)
         return None
+
+    def _respond(self) -> None:
+        for waiting, number in reversed(self.open):
+            waiting.reply(number, committed())
+        self.open.clear()
 
 
 async def results(client: Any, items: Any, **options: Any) -> list[Any]:
@@ -67,8 +68,7 @@ def test_submit_many_keeps_order_and_limits_concurrency(client_of: ClientOf) -> 
     async def scene() -> None:
         async with cluster(1, Counter) as nodes, client_of(nodes) as client:
             node = cast("Counter", nodes[0])
-            txids = [TxId.new() for _ in range(2 * ROOM + 1)]
-            node.left = len(txids)
+            txids = [TxId.new() for _ in range(8 * ROOM + 1)]
             found = await results(client, ((txid, PAYLOADS) for txid in txids), concurrency=ROOM)
             assert [each.txid for each in found] == txids
             assert node.open_max == ROOM
