@@ -11,11 +11,12 @@ import dataclasses
 import json
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum, Flag
+from itertools import chain
 from math import isfinite
 from typing import Any, Final
 from uuid import UUID
@@ -25,6 +26,7 @@ from raftcoord.participants import ignored_keys, invalid_payloads, unknown_field
 from raftcoord.participants.invalid_payloads import describe_type, show_name
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload
+from raftcoord.values import rows
 from raftcoord.values.plain import is_model, is_struct, to_plain
 
 __all__ = ["UndefinedType", "VoteNo", "make_payload_reader"]
@@ -66,7 +68,7 @@ class _Build:
     """The shared state of one payload class's readers. ``known`` has the dataclass readers, for recursive types."""
 
     is_lenient: bool
-    known: dict[type, Reader] = dataclasses.field(default_factory=dict)
+    known: dict[type, _DataclassReader] = dataclasses.field(default_factory=dict)
 
 
 def make_payload_reader(kind: type, *, is_lenient: bool = False) -> Callable[[Payload], Any]:
@@ -304,7 +306,11 @@ def _make_union_reader(members: list[tuple[Any, Reader]]) -> Reader:
     After a class has ignored a field, only other classes are tried: a dict would hide a misspelled name.
     """
 
+    certain_types = _find_primitive_types([kind for kind, _ in members]) - {float}
+
     def read(value: Payload, where: str) -> Any:
+        if type(value) in certain_types:
+            return value
         reasons = []
         partial_matches: list[tuple[Any, list[Any]]] = []
         for kind, read_member in members:
@@ -332,6 +338,8 @@ def _make_list_reader(item: Reader) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not list:
             raise VoteNo(f"{where or 'the payload'} must be a list, not {describe_type(value)}")
+        if isinstance(item, _DataclassReader) and len(value) >= rows.ROWS_MIN and item.accepts_as_they_are(value):
+            return item.construct_all(value, where)
         return [item(each, f"{where}[{number}]") for number, each in enumerate(value)]
 
     return read
@@ -346,22 +354,35 @@ def _make_dict_reader(item: Reader) -> Reader:
     return read
 
 
-def _make_dataclass_reader(kind: type, build: _Build) -> Reader:
-    if kind in build.known:
-        return build.known[kind]
-    try:
-        hints = typing.get_type_hints(kind)
-    except NameError as error:
-        raise _make_undefined_error(kind, error) from None
-    fields = [field for field in dataclasses.fields(kind) if field.init]
-    readers: dict[str, Reader] = {}
-    needed = [
-        field.name
-        for field in fields
-        if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
-    ]
+def _find_primitive_types(members: Sequence[Any]) -> frozenset[type]:
+    """Return the types of the values that a union of primitives accepts, or nothing if it has another member.
 
-    def read(value: Payload, where: str) -> Any:
+    A float must also be finite.
+    """
+    if not all(each in _PRIMITIVE_CHECKS for each in members):
+        return frozenset()
+    return frozenset([*members, int] if float in members else members)
+
+
+class _DataclassReader:
+    """The reader of the dataclass ``kind``. Its fields are added afterwards, because the type may be recursive."""
+
+    def __init__(self, kind: type) -> None:
+        self._kind = kind
+        self._readers: dict[str, Reader] = {}
+        self._needed: list[str] = []
+        self._primitive_types: dict[str, frozenset[type]] = {}
+
+    def add_field(self, field: dataclasses.Field[Any], annotation: Any, read: Reader) -> None:
+        self._readers[field.name] = read
+        if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
+            self._needed.append(field.name)
+        is_union = typing.get_origin(annotation) in (typing.Union, types.UnionType)
+        members = typing.get_args(annotation) if is_union else [annotation]
+        self._primitive_types[field.name] = _find_primitive_types(members)
+
+    def __call__(self, value: Payload, where: str) -> Any:
+        readers = self._readers
         inside = f"{where}." if where else ""
         if type(value) is not dict:
             raise VoteNo(
@@ -370,19 +391,62 @@ def _make_dataclass_reader(kind: type, build: _Build) -> Reader:
         for name in value:
             if name not in readers:
                 raise VoteNo(f"there is no field {inside + show_name(name)!r}{did_you_mean(str(name), readers)}")
-        for name in needed:
+        for name in self._needed:
             if name not in value:
                 raise VoteNo(f"the field {inside + name!r} is missing")
         parsed = {name: readers[name](each, inside + name) for name, each in value.items()}
         try:
-            return kind(**parsed)
+            return self._kind(**parsed)
         except (ValueError, TypeError) as error:  # raised by its __post_init__
-            reason = _describe_refusal(kind, error, value)
-            raise VoteNo(reason or f"{where or 'the payload'} is refused by {kind.__name__}") from None
+            raise self._make_refusal(error, value, where) from None
 
-    build.known[kind] = read  # registered before the field readers are built, because the type may be recursive
-    readers |= {field.name: _make_reader(hints[field.name], f"{kind.__name__}.{field.name}", build) for field in fields}
-    return read
+    def accepts_as_they_are(self, items: list[Payload]) -> bool:
+        """Return whether all ``items`` are valid, and have only values that need no conversion.
+
+        It checks one field of all items at a time, which is much faster than reading each item.
+        """
+        if set(map(type, items)) != {dict}:
+            return False
+        names = set(chain.from_iterable(items))
+        if not names <= self._readers.keys():
+            return False
+        for name in names.union(self._needed):
+            values = [item[name] for item in items if name in item]
+            found = set(map(type, values))
+            if not found <= self._primitive_types[name] or (name in self._needed and len(values) < len(items)):
+                return False
+            if float in found and not all(map(isfinite, [each for each in values if type(each) is float])):
+                return False
+        return True
+
+    def construct_all(self, items: list[Payload], where: str) -> list[Any]:
+        """Return an instance for each item of the list at ``where``, after ``accepts_as_they_are``."""
+        made: list[Any] = []
+        try:
+            for item in items:
+                made.append(self._kind(**item))
+        except (ValueError, TypeError) as error:
+            raise self._make_refusal(error, items[len(made)], f"{where}[{len(made)}]") from None
+        return made
+
+    def _make_refusal(self, error: Exception, sent: Payload, where: str) -> VoteNo:
+        reason = _describe_refusal(self._kind, error, sent)
+        return VoteNo(reason or f"{where or 'the payload'} is refused by {self._kind.__name__}")
+
+
+def _make_dataclass_reader(kind: type, build: _Build) -> Reader:
+    if kind in build.known:
+        return build.known[kind]
+    try:
+        hints = typing.get_type_hints(kind)
+    except NameError as error:
+        raise _make_undefined_error(kind, error) from None
+    reader = build.known[kind] = _DataclassReader(kind)
+    for field in dataclasses.fields(kind):
+        if field.init:
+            annotation = hints[field.name]
+            reader.add_field(field, annotation, _make_reader(annotation, f"{kind.__name__}.{field.name}", build))
+    return reader
 
 
 def _describe_refusal(kind: type, error: Exception, sent: Payload) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 from raftcoord.errors import LocalProtocolError, did_you_mean
@@ -25,6 +26,7 @@ from raftcoord.participants.model_schemas import (
     rewrite_schema,
 )
 from raftcoord.types import Payload
+from raftcoord.values import rows
 
 
 class ModelValidator(NamedTuple):
@@ -168,12 +170,40 @@ def list_ignored_fields(info: Any, sent: Payload, path: str = "$") -> Iterator[s
         case inspect.DictType(), dict():
             for each in sent.values():
                 yield from list_ignored_fields(info.value_type, each, f"{path}[...]")
-        case inspect.CollectionType(), list():
+        case inspect.CollectionType(), list() if not _has_only_known_keys(info.item_type, sent):
             for at, each in enumerate(sent):
                 yield from list_ignored_fields(info.item_type, each, f"{path}[{at}]")
         case inspect.TupleType(), list():
             for at, (item_type, each) in enumerate(zip(info.item_types, sent, strict=False)):
                 yield from list_ignored_fields(item_type, each, f"{path}[{at}]")
+
+
+def _has_only_known_keys(info: Any, items: list[Payload]) -> bool:
+    """Return whether ``items`` are objects of the type ``info`` in which nothing can be ignored. False if unsure."""
+    from msgspec import inspect
+
+    if len(items) < rows.ROWS_MIN or set(map(type, items)) != {dict}:
+        return False
+    if not isinstance(info, inspect.StructType | inspect.DataclassType):
+        return False
+    known = {field.encode_name for field in info.fields if not _may_have_fields(field.type)}
+    if getattr(info, "tag_field", None) is not None:
+        known.add(info.tag_field)
+    return known.issuperset(chain.from_iterable(items))
+
+
+def _may_have_fields(info: Any) -> bool:
+    """Return whether a value of the type ``info`` can be or contain an instance of a class with fields."""
+    from msgspec import inspect
+
+    match info:
+        case inspect.Metadata():
+            return _may_have_fields(info.type)
+        case inspect.UnionType():
+            return any(map(_may_have_fields, info.types))
+        case inspect.CollectionType():
+            return _may_have_fields(info.item_type)
+    return hasattr(info, "fields") or isinstance(info, inspect.DictType | inspect.TupleType)
 
 
 def _list_in_object(fields: tuple[Any, ...], sent: dict[str, Payload], path: str) -> Iterator[str]:

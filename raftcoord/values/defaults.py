@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -18,13 +17,23 @@ _constants: Final = WeakKeyDictionary[type, dict[str, Any]]()
 
 def find_fields_with_default(instance: object) -> list[str]:
     """Return the fields of a dataclass, model, Struct or named tuple that still have their empty defaults."""
-    kind = type(instance)
-    if kind not in _constants:
-        _constants[kind] = {
+    defaults = get_empty_defaults(type(instance))
+    return [name for name, default in defaults.items() if _has_empty_value(instance, name, default)]
+
+
+def get_empty_defaults(kind: type) -> dict[str, Any]:
+    """Return the defaults of the fields of ``kind``, except those that cannot be empty."""
+    if (known := _constants.get(kind)) is None:
+        declared = {
             name: factory() if factory in _EMPTY_FACTORIES else default
             for name, default, factory in _list_declarations(kind)
         }
-    return [name for name, default in _constants[kind].items() if _has_empty_value(instance, name, default)]
+        known = _constants[kind] = {name: each for name, each in declared.items() if _can_be_false(type(each))}
+    return known
+
+
+def _can_be_false(kind: type) -> bool:
+    return hasattr(kind, "__bool__") or hasattr(kind, "__len__")
 
 
 def _list_declarations(kind: Any) -> Iterator[tuple[str, Any, Any]]:
@@ -45,7 +54,8 @@ def _list_declarations(kind: Any) -> Iterator[tuple[str, Any, Any]]:
 
 
 def _has_empty_value(instance: object, name: str, expected: object) -> bool:
-    with suppress(Exception):  # the field may be unset, and comparing arrays fails
+    try:
         value = getattr(instance, name)
         return type(value) is type(expected) and not value and bool(value == expected)
-    return False
+    except Exception:  # the field may be unset, and comparing arrays fails
+        return False

@@ -24,7 +24,8 @@ from zlib import crc32
 
 from raftcoord._internal.log_once import warn_once
 from raftcoord.types import Payload
-from raftcoord.values.snapshots import EXACT_LEAVES, DoesNotFit, RemovedField, Restorer, SnapshotEncoder
+from raftcoord.values.plain import EXACT_LEAVES
+from raftcoord.values.snapshots import DoesNotFit, RemovedField, Restorer, SnapshotEncoder
 
 _log: Final = logging.getLogger("raftcoord.values")
 _STATE_BYTES_MAX: Final = 1 << 16

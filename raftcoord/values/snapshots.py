@@ -30,14 +30,12 @@ from zoneinfo import ZoneInfo
 from raftcoord._internal.log_once import warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
-from raftcoord.values import modules, subclasses
+from raftcoord.values import modules, rows, subclasses
 from raftcoord.values.defaults import find_fields_with_default
+from raftcoord.values.plain import EXACT_LEAVES as EXACT_LEAVES
 from raftcoord.values.plain import SCALAR_TYPES, is_model, is_struct
 
 _log: Final = logging.getLogger("raftcoord.values")
-
-EXACT_LEAVES: Final = frozenset(SCALAR_TYPES) - {bytearray, memoryview}
-"""The scalar types that keep their exact type in a MessagePack round trip."""
 
 _REPEATED_ITEMS_MAX: Final = 1 << 22
 """The maximum number of items that repeated references can add to a snapshot.
@@ -54,6 +52,8 @@ _TEXT_ENCODED_TYPES: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
     "date": (date, date.fromisoformat),
     "time": (time, time.fromisoformat),
 }
+_TEXT_TAGS: Final[dict[type, str]] = {Decimal: "Decimal", UUID: "UUID", date: "date"}
+"""The types that are always stored as text. A lookup is much faster than trying each built-in type."""
 _LOSSLESS_TYPES: Final = frozenset(
     {
         *EXACT_LEAVES,
@@ -159,6 +159,7 @@ class SnapshotEncoder:
         self._detail = detail
         self._enclosing: set[int] = set()
         self._reusable: dict[int, tuple[object, Payload, int, int]] = {}
+        self._field_names: dict[type, tuple[str, ...]] = {}
         self._items = self._text_bytes = self._repeated_items = 0
         self.has_more_data = False
         """Whether a DetailLevel.DATA snapshot differs from the DetailLevel.BASIC snapshot."""
@@ -231,8 +232,8 @@ class SnapshotEncoder:
                 if value.__pydantic_extra__ and self._detail is not DetailLevel.BASIC:
                     self.has_more_data = True
                     snapshot.append(self._encode_attributes(value.__pydantic_extra__))
-                return self._describe_fields(snapshot, value, kind.model_fields)
-            fields = {field: getattr(value, field) for field in _get_field_defaults(kind) if hasattr(value, field)}
+                return self._describe_fields(snapshot, value, self._get_field_names(kind))
+            fields = {field: getattr(value, field) for field in self._get_field_names(kind) if hasattr(value, field)}
             attributes = self._encode_attributes(fields | getattr(value, "__dict__", {}))
             if is_struct(kind) and self._detail is DetailLevel.COPY:
                 return _CopiedValue(Restorer().restore_instance(kind, [attributes], value.__copy__))
@@ -251,6 +252,26 @@ class SnapshotEncoder:
             if self._detail is DetailLevel.DATA
             else self._encode_subclass(value, name)
         )
+
+    def _get_field_names(self, kind: type) -> tuple[str, ...]:
+        if kind not in self._field_names:
+            self._field_names[kind] = tuple(_get_field_defaults(kind))
+        return self._field_names[kind]
+
+    def _encode_items(self, collection: Collection[Any]) -> list[Payload]:
+        if not self._describes_fields or type(collection) not in (list, tuple) or len(collection) < rows.ROWS_MIN:
+            return [self.encode(each) for each in collection]
+        head, *others = collection
+        first = self.encode(head)
+        if rows.is_described_instance(first) and set(map(type, others)) == {type(head)}:
+            fields = self._get_field_names(type(head))
+            items_per_row = 1 + len(fields)
+            is_reusable = items_per_row >= _REUSED_ITEMS_MIN
+            if not is_reusable and (encoded := rows.encode_rows(others, first, fields)):
+                snapshots, text_bytes = encoded
+                self._add_to_size(len(others) * items_per_row, text_bytes)
+                return [first, *snapshots]
+        return [first, *(self.encode(each) for each in others)]
 
     def _describe_fields(self, snapshot: list[Any], value: Any, fields: Collection[str]) -> list[Any]:
         """Return the ``snapshot`` of the instance ``value`` with all parts of ``InstanceState``, if they are wanted."""
@@ -354,6 +375,9 @@ class SnapshotEncoder:
         return {name: self.encode(each) for name, each in attributes.items()}
 
     def _encode_builtin(self, value: Any) -> Payload:
+        if tag := _TEXT_TAGS.get(type(value)):
+            self._add_to_size(0, len(text := str(value)))
+            return [tag, text]
         if isinstance(value, SCALAR_TYPES) and (type(value) is not int or value.bit_length() < 64):
             if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
                 return self._encode_builtin(int(value))
@@ -364,7 +388,7 @@ class SnapshotEncoder:
             return ["dict", *([self.encode(key), self.encode(each)] for key, each in value.items())]
         for tag, kind in _COLLECTIONS.items():
             if isinstance(value, kind):
-                items = [self.encode(each) for each in value]  # type: ignore[attr-defined]
+                items = self._encode_items(value)  # type: ignore[arg-type]
                 # Set items have no position, so an omitted item could not be looked up in the payload.
                 return self._omit(value) if kind in (set, frozenset) and _UNSTORED in items else [tag, *items]
         if isinstance(value, datetime | time):
@@ -471,10 +495,17 @@ class Restorer:
         self._is_discarded = is_discarded
         self._near = near
         self._moved: dict[str, type | None] = {}
+        self.has_validated_values = False
+        """Whether a restored object may contain a value from the revalidated payload, instead of the snapshot."""
+        self._found: dict[str, type] = {}
+        self._fields: dict[type, dict[str, Callable[[], Any]]] = {}
 
     def restore(self, snapshot: Payload, fallback: _Fallback | None) -> Any:
+        if type(snapshot) in EXACT_LEAVES:
+            return snapshot
         match snapshot:
             case ["unstored"] if fallback:
+                self.has_validated_values = True
                 return fallback()
             case ["instance", name, *state]:
                 return self.restore_instance(self._resolve_class(name, fallback, state[0]), state, fallback)
@@ -506,6 +537,8 @@ class Restorer:
             case ["timedelta", *numbers]:
                 return timedelta(*numbers)
             case [tag, *items] if tag in _COLLECTIONS:
+                if len(items) >= rows.ROWS_MIN and (instances := self._restore_rows(items, fallback)):
+                    return _COLLECTIONS[tag](instances)
                 return _COLLECTIONS[tag](
                     self.restore(each, _make_child_fallback(fallback, _get_item_at, at))
                     for at, each in enumerate(items)
@@ -514,6 +547,23 @@ class Restorer:
                 return _TEXT_ENCODED_TYPES[tag][1](text)
         return snapshot
 
+    def _restore_rows(self, snapshots: list[Payload], fallback: _Fallback | None) -> list[Any] | None:
+        name = rows.find_class_name(snapshots)
+        kind = None if name is None else self._find_class_with_fields(name)
+        if kind is None or issubclass(kind, Enum):
+            return None
+        return rows.restore_rows(snapshots, kind, tuple(self._get_fields(kind)), fallback)
+
+    def _find_class_with_fields(self, name: str) -> type | None:
+        if name not in self._found and (found := _find_class(name)) and _has_fields(found):
+            self._found[name] = found
+        return self._found.get(name)
+
+    def _get_fields(self, kind: type) -> dict[str, Callable[[], Any]]:
+        if kind not in self._fields:
+            self._fields[kind] = _get_field_defaults(kind)
+        return self._fields[kind]
+
     def restore_instance(self, kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
         def restore_attributes(snapshots: dict[str, Payload]) -> dict[str, Any]:
             return {
@@ -521,9 +571,12 @@ class Restorer:
                 for name, each in snapshots.items()
             }
 
-        fields = _get_field_defaults(kind)
+        fields = self._get_fields(kind)
         attributes = {}
         for name, each in state[0].items():
+            if type(each) in EXACT_LEAVES and name in fields:
+                attributes[name] = each
+                continue
             try:
                 attributes[name] = self.restore(each, _make_child_fallback(fallback, getattr, name))
             except (AttributeError, DoesNotFit):  # its class is gone, and the validated payload cannot supply it
@@ -536,6 +589,7 @@ class Restorer:
             if name in extra:  # a former extra that is now a declared field
                 attributes.setdefault(name, extra.pop(name))
             if name not in attributes:  # the field is new
+                self.has_validated_values = True
                 attributes[name] = getattr(fallback(), name, None) if fallback else default()
                 if not fallback:
                     _check_not_renamed(kind, name, state)
@@ -550,6 +604,7 @@ class Restorer:
             made = object.__new__(kind)
             defaults = _get_new_private_defaults(kind, private, state[5] if state[5:] else None)
             if defaults and fallback:  # the class may compute them, as it may compute a new field
+                self.has_validated_values = True
                 defaults = self._compute_private(kind, defaults, fallback)
             made.__setstate__(
                 {
@@ -567,6 +622,7 @@ class Restorer:
 
             # Creating a Struct always runs __post_init__, so prefer the instance built from the original payload.
             made = fallback() if fallback else self._new_struct(kind, attributes, state[0])
+            self.has_validated_values |= type(made) is not kind or hasattr(made, "__dict__")
             put: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
         else:
             made, put = object.__new__(kind), object.__setattr__
@@ -654,7 +710,7 @@ class Restorer:
                 or _get_field_defaults(kind).keys() <= attributes.keys()
             )
 
-        if (found := _find_class(name)) and _has_fields(found):
+        if found := self._find_class_with_fields(name):
             return found
         if fallback:
             return type(fallback())
@@ -699,7 +755,7 @@ def _get_value(position: int, mapping: dict[Any, Any], key: Any) -> Any:
 
 
 def _get_item_at(collection: Any, position: int) -> Any:
-    return list(collection)[position]
+    return (collection if type(collection) in (list, tuple) else list(collection))[position]
 
 
 def _get_field_defaults(kind: Any) -> dict[str, Callable[[], Any]]:
