@@ -187,7 +187,7 @@ def _has_only_known_keys(info: Any, items: list[Payload]) -> bool:
     if not isinstance(info, inspect.StructType | inspect.DataclassType):
         return False
     known = {field.encode_name for field in info.fields if not _may_have_fields(field.type)}
-    if getattr(info, "tag_field", None) is not None:
+    if isinstance(info, inspect.StructType) and info.tag_field is not None:
         known.add(info.tag_field)
     return known.issuperset(chain.from_iterable(items))
 

@@ -2,7 +2,7 @@
 
 These functions give the same results as snapshots.py, but look at the class once instead of once per instance. Each
 returns None if the items are anything else, such as instances of a class that has changed. snapshots.py then handles
-the items one at a time, so all checks and errors are there.
+the items one at a time, and raises any error.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Generates an order with many lines, and describes what each phase makes of it, before and after a class change."""
+"""Generates an order with many lines, and describes its values in each phase, before and after a class change."""
 
 from __future__ import annotations
 
