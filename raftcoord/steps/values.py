@@ -15,8 +15,9 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
 from raftcoord.values import modules
+from raftcoord.values.plain import EXACT_LEAVES
 from raftcoord.values.removed_fields import check_removed
-from raftcoord.values.snapshots import EXACT_LEAVES, DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
+from raftcoord.values.snapshots import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
 
 _log: Final = logging.getLogger("raftcoord.values")
 

@@ -32,8 +32,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 from raftcoord.values import modules, rows, subclasses
 from raftcoord.values.defaults import find_fields_with_default
-from raftcoord.values.plain import EXACT_LEAVES as EXACT_LEAVES
-from raftcoord.values.plain import SCALAR_TYPES, is_model, is_struct
+from raftcoord.values.plain import EXACT_LEAVES, SCALAR_TYPES, is_model, is_struct
 
 _log: Final = logging.getLogger("raftcoord.values")
 
