@@ -18,13 +18,24 @@ from sqlalchemy import Engine, NullPool
 from raftcoord._internal import versions
 from raftcoord.databases import drivers
 from raftcoord.databases.mariadb.drivers import MariaDbSyncSession
-from raftcoord.databases.postgresql.drivers import AsyncpgSession, PostgreSqlSyncSession, PsycopgBase, _translate_error
-from raftcoord.databases.programs import Result, Statement
+from raftcoord.databases.postgresql.drivers import (
+    AsyncpgSession,
+    PostgreSqlSyncSession,
+    PsycopgBase,
+    _translate_error,
+    forget_ended_transaction,
+)
+from raftcoord.databases.programs import Result, SqlError, Statement
 from raftcoord.databases.session import NO_BRANCH, BaseSession, DriverSession
 from raftcoord.databases.timeouts import shut_down_socket, statement_timeout
 
 RunInLoop = Callable[[Callable[[], Any]], Any]
 """Calls a function in the connection's event loop, where it can use SQLAlchemy's adapter, and returns its result."""
+
+_FAILED_TRANSACTION_CODE: Final = "25P02"
+"""PostgreSQL's error for a statement in a transaction that has failed."""
+_UNUSABLE_SAVEPOINT_CODE: Final = "3B001"
+"""Its error for a missing savepoint, which local_transaction.py attributes to the function."""
 
 
 class _BlockingSession(DriverSession):
@@ -83,10 +94,10 @@ class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
         raise NotImplementedError("only SQLAlchemy opens these connections")
 
     def _new_cursor(self) -> Any:
-        return self._inner._new_cursor()
+        return self._adapter.cursor()
 
     def execute(self, statement: Statement) -> Result:
-        if statement.reads:
+        if statement.reads and not statement.ahead:
             return super().execute(statement)
         return MariaDbSyncSession.execute(self, statement)
 
@@ -99,7 +110,7 @@ class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
         return nullcontext()
 
     def combine_statements(self) -> None:
-        """Do nothing, because the asynchronous sessions send no compound statements."""
+        self._run_in_loop(super().combine_statements)  # the probe uses the adapter's cursor
 
     def _set_driver_autocommit(self, *, is_on: bool) -> None:
         self._run_in_loop(lambda: self._adapter.autocommit(is_on))
@@ -137,11 +148,12 @@ class _UnnamedStatementSession(AsyncpgSession):
 
 
 class _AsyncpgSession(_PostgreSqlSession):
-    """asyncpg has no autocommit mode. SQLAlchemy's adapter imitates one, so it must begin and end each transaction."""
+    """asyncpg has no autocommit mode. SQLAlchemy's adapter imitates one, so it must track each transaction."""
 
     private_names = "_transport"
 
     def _make_inner_session(self) -> BaseSession:
+        versions.require_names("SQLAlchemy", self._adapter, "_start_transaction _transaction")
         return _UnnamedStatementSession(self.connection)
 
     def borrow(self) -> None:
@@ -166,24 +178,38 @@ class _AsyncpgSession(_PostgreSqlSession):
     def handshake_pid(self) -> int:
         return int(self.connection.get_server_pid())
 
-    def can_defer(self) -> bool:
-        return False  # asyncpg does not report whether the transaction has failed
-
     def execute(self, statement: Statement) -> Result:
         result: Result = self._run_in_loop(lambda: self._execute_in_loop(statement))
         return result
 
     def _execute_in_loop(self, statement: Statement) -> Result:
+        if statement.sql == "COMMIT" and statement.ahead and self.is_in_transaction():
+            return self._commit_with_statements(statement)
         if statement.sql in ("COMMIT", "ROLLBACK"):
             if statement.ahead:
                 super().execute(Statement("; ".join(statement.ahead)))
             _call_adapter(self._adapter.commit if statement.sql == "COMMIT" else self._adapter.rollback)
             return Result([], statement.sql, -1)
-        if not (self.is_autocommit() or self.is_in_transaction()):
-            _call_adapter(lambda: self._adapter.cursor().execute("SELECT 1"))  # it begins only before a statement
+        if not (self.is_autocommit() or self.is_in_transaction()) and self._adapter._transaction is None:
+            _call_adapter(lambda: self._wait(self._adapter._start_transaction))
         if statement.reads and statement.sql.startswith("SET LOCAL "):
             return self._read_with_setting(statement)
         return super().execute(statement)
+
+    def _commit_with_statements(self, statement: Statement) -> Result:
+        """Send COMMIT in the same round trip as ``statement.ahead``, and reset the adapter as its ``commit`` does."""
+        try:
+            return super().execute(statement)
+        except SqlError as error:
+            # asyncpg does not report that a function has left the transaction failed, so its RELEASE was deferred.
+            if error.code == _FAILED_TRANSACTION_CODE:
+                raise SqlError(_UNUSABLE_SAVEPOINT_CODE, error.text) from error
+            raise
+        finally:
+            if not self.is_closed() and forget_ended_transaction(self.connection):
+                self._adapter._transaction = None
+                if hasattr(self._adapter, "_started"):  # SQLAlchemy 2.0
+                    self._adapter._started = False
 
     def _read_with_setting(self, statement: Statement) -> Result:
         """Run the two statements of ``connections.read``. asyncpg returns rows only for a single statement."""

@@ -224,7 +224,9 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
                     raise
                 finally:
                     await self._connection.exclude_other_tasks()
-                await session.commit()
+                self._connection.may_have_failed |= connection.has_lent_driver
+                with self._connection.omit_last_release():
+                    await session.commit()
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise

@@ -12,6 +12,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.engine.cursor import CursorFetchStrategy, FullyBufferedCursorFetchStrategy
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
+from sqlalchemy.sql.expression import ReleaseSavepointClause
 
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
@@ -52,6 +53,9 @@ class Checkout(Connection):
     listeners_context: Context | None = None
     """The context variables before the request's first function, and thus as the engine's listeners have seen them."""
     writes = _Writes()
+    may_have_failed = False
+    """Whether a statement of the request has failed, or may have done so without an error that SQLAlchemy reports."""
+    _omits_release = False
 
     def begin(self) -> RootTransaction:
         if not self.may_begin:
@@ -71,8 +75,32 @@ class Checkout(Connection):
             self.begin()
         return _Savepoint(self)
 
-    def execute(self, *arguments: Any, **keywords: Any) -> Any:
-        return self._observe(super().execute, *arguments, **keywords)
+    @contextmanager
+    def omit_last_release(self) -> Iterator[None]:
+        """Send no RELEASE for the block's commit of the function's session, because raftcoord's own includes it.
+
+        After an error it is still sent. If it fails, the session's ``after_commit`` listeners do not run.
+        """
+        self._omits_release = True
+        try:
+            yield
+        finally:
+            self._omits_release = False
+
+    def _can_omit_release(self) -> bool:
+        savepoint = self.get_nested_transaction()
+        if not isinstance(savepoint, _Savepoint) or savepoint.is_inner or self.may_have_failed or self.invalidated:
+            return False
+        session = self.driver_session
+        if session is None or not session.has_socket:  # SQLite has no round trip to save
+            return False
+        return not (session.is_failed() or session.has_ended() or session.has_unfinished_result())
+
+    def execute(self, statement: Any, *arguments: Any, **keywords: Any) -> Any:
+        if self._omits_release and isinstance(statement, ReleaseSavepointClause) and self._can_omit_release():
+            self._omits_release = False
+            return None
+        return self._observe(super().execute, statement, *arguments, **keywords)
 
     def exec_driver_sql(self, *arguments: Any, **keywords: Any) -> Any:
         return self._observe(super().exec_driver_sql, *arguments, **keywords)
@@ -119,7 +147,7 @@ class _Savepoint(NestedTransaction):
 
     def __init__(self, connection: Checkout) -> None:
         # An outermost one that is not the function's comes from get_bind(), whose plain session discards writes too.
-        self._is_inner = connection.in_nested_transaction()
+        self.is_inner = connection.in_nested_transaction()
         self._is_postgresql = connection.dialect.name == "postgresql"
         self._first_count: object = None
         parent = connection.get_nested_transaction()
@@ -133,7 +161,7 @@ class _Savepoint(NestedTransaction):
 
     def watch_statement(self) -> bool:
         """Return whether ``close`` may need the database's count of writes. Call this before each statement."""
-        if self.is_own or not self._is_inner:
+        if self.is_own or not self.is_inner:
             return False
         if self._first_count is None and not self._is_postgresql:
             self._first_count = self._count_writes()
@@ -160,7 +188,7 @@ class _Savepoint(NestedTransaction):
         writes = self.connection.writes
         self.connection.writes = self._before
         is_dropping = writes._replace(possible=self._before.possible) != self._before
-        is_unknown = writes != self._before and not is_dropping and self._is_inner and not self.is_own
+        is_unknown = writes != self._before and not is_dropping and self.is_inner and not self.is_own
         count = self._count_writes() if is_unknown else None
         super().close()
         if count is not None:
@@ -191,4 +219,5 @@ def report_error(context: ExceptionContext) -> None:
     """Pass the error of a request's statement to its ``driver_session``. This is a ``handle_error`` listener."""
     connection = context.connection
     if isinstance(connection, Checkout) and connection.driver_session and context.sqlalchemy_exception:
+        connection.may_have_failed = True
         connection.driver_session.record_error(context.sqlalchemy_exception)

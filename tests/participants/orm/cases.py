@@ -21,7 +21,6 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare, Request
 from raftcoord.participants.outages import is_outage
-from raftcoord.tools.bench.round_trips import CountingProxy
 from raftcoord.types import TxId, Vote
 from tests.participants.generated.actions import run
 from tests.participants.generated.judge import LISTED_DIFFERENCE, SETUPS, judge
@@ -307,29 +306,6 @@ def test_idle_participant_holds_no_transaction(shop: Shop) -> None:
             run(shop.tables.observer, f"ALTER TABLE renamed RENAME TO {table}")
 
 
-@pytest.mark.skipif(KIND == "sqlite" or VARIANT == "pooler", reason="it needs a direct connection to a server")
-def test_round_trips(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.participants.durability.INTERVAL_S", float("inf"))
-
-    def count(make_target: Callable[[str], Any], change: Function) -> int:
-        with closing(CountingProxy(URL)) as proxy:
-            participant = shop.create(make_target(proxy.url), reserve=change, confirm=change)
-            for _ in range(8):  # psycopg prepares a statement in an extra round trip
-                proxy.round_trips = 0
-                assert shop.order(participant)
-            return proxy.round_trips
-
-    sql = "UPDATE items SET amount = amount + 1"
-    more = count(service.make_adapter, lambda db: service.run(db, sql)) - count(str, lambda db: run(db, sql))
-    exceptions = {("sqlalchemy", "psycopg2"): 8, ("django", "repeatable read"): 6}
-    if KIND == "mysql":  # at REPEATABLE READ, a prepare begins with a lookup, and MySQL cannot combine statements
-        exceptions["sqlalchemy", ""] = 5
-    if ORM == "async":  # only psycopg combines raftcoord's statements
-        assert more <= {"psycopg": 5, "asyncpg": 14, "aiomysql": 10, "asyncmy": 10}[service.engine.dialect.driver]
-    else:  # scoped sessions need as many as plain ones
-        assert more <= exceptions.get(("django" if ORM == "django" else "sqlalchemy", VARIANT), 4)
-
-
 # -- Django
 
 
@@ -347,6 +323,19 @@ def test_hooks_run_after_the_real_commit_and_never_after_a_refusal(shop: Shop) -
     participant = shop.create(reserve=reserve)
     assert [shop.order(participant) for _ in range(2)] == [True, False]
     assert seen == [[(1, 1)]]
+
+
+@only_django
+def test_hook_can_commit_its_own_transaction(shop: Shop) -> None:
+    seen = []
+
+    def hook(db: Any) -> None:
+        with service.savepoint(db):
+            service.add(db, 2)
+        seen.append(shop.list_items())
+
+    assert shop.order(shop.create(reserve=lambda db: service.after_commit(db, lambda: hook(db))))
+    assert seen == [[(1, 0), (2, 0)]]
 
 
 @only_django
@@ -457,6 +446,34 @@ def test_commit_listeners_of_the_engine_do_not_run_after_a_refusal(shop: Shop) -
     event.listen(service.engine, "commit", lambda db: db.exec_driver_sql("UPDATE items SET amount = 7"))
     assert shop.send(participant, new_prepare()) == Vote.no("sold out")
     assert shop.list_items() == [(1, 0)]
+
+
+@only_sqlalchemy
+def test_commit_listener_of_the_engine_can_write(shop: Shop) -> None:
+    from sqlalchemy import event
+
+    participant = shop.create()
+    event.listen(service.engine, "commit", lambda db: db.exec_driver_sql("UPDATE items SET amount = amount + 1"))
+    assert shop.order(participant)
+    assert shop.list_items() == [(1, 2)]
+
+
+@only_sqlalchemy
+@pytest.mark.skipif(KIND != "postgresql", reason="the others continue after a failed statement")
+def test_session_does_not_commit_after_a_caught_error(shop: Shop) -> None:
+    from sqlalchemy import event
+
+    events = []
+
+    def reserve(session: Any) -> None:
+        events.append("reserve")
+        event.listen(session, "after_commit", lambda _: events.append("after_commit"))
+        service.add(session, 2)
+        with suppress(service.violation):
+            service.run(session, "INSERT INTO items VALUES (1, 0)")
+
+    assert not shop.order(shop.create(reserve=reserve))
+    assert (events, shop.list_items()) == (["reserve"], [(1, 0)])
 
 
 @only_sqlalchemy

@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -338,6 +339,42 @@ def test_warning_at_commit_is_not_a_confirmation(start: Any, url: str) -> None:
     assert shop.run([Prepare(TxId.new(), "reserve", wall_ms() + 30_000)]) == []
     assert [reply for _, reply in until(lambda: shop.run([]), "the retry")] == [Vote.yes()]
     assert (shop.calls, stored(url)) == (1, [1])
+
+
+@on_postgresql
+def test_orders_after_a_failed_commit_have_their_own_transactions(start: Any, url: str) -> None:
+    async def insert_and_refuse(session: AsyncSession) -> None:
+        await insert(session, 2)
+        raise VoteNo("sold out")
+
+    shop = start()
+    run_sql(url, "ALTER TABLE orders ADD shelf INT DEFAULT 0 UNIQUE INITIALLY DEFERRED")
+    assert [shop.order(partial(insert, number=number)).kind for number in (1, 2)] == [VoteKind.YES, VoteKind.NO]
+    assert shop.order(insert_and_refuse) == Vote.no("sold out")
+    assert (shop.calls, stored(url)) == (3, [1])
+
+
+@on_postgresql
+@pytest.mark.parametrize("way", ["raw connection", "bind", "pooled connection"])
+def test_error_that_is_caught_below_the_session_fails_once(start: Any, url: str, way: str) -> None:
+    async def ignore_error(session: AsyncSession) -> None:
+        await insert(session)
+        connection: Any = await session.connection()
+        if way == "raw connection":
+            execute = (await connection.get_raw_connection()).driver_connection.execute
+        elif way == "pooled connection":
+            execute = connection.sync_connection.connection.driver_connection.execute
+        else:
+            await session.commit()
+            execute = connection.exec_driver_sql
+        with suppress(Exception):
+            await execute("SELECT 1 / 0")
+
+    shop = start()
+    reply = shop.order(ignore_error)
+    assert isinstance(reply, ParticipantFailed) or reply.kind is VoteKind.NO
+    assert (shop.calls, stored(url)) == (1, [])
+    assert shop.order(insert) == Vote.yes()
 
 
 @on_sqlite
