@@ -86,6 +86,17 @@ class _BlockingSession(DriverSession):
             os.close(fileno)
 
 
+class _BlockingCursor:
+    """Waits for each method of a driver's cursor. SQLAlchemy's own lacks ``nextset`` in early releases of 2.0."""
+
+    def __init__(self, cursor: Any, wait: Callable[[Callable[[], Awaitable[Any]]], Any]) -> None:
+        self._cursor = cursor
+        self._wait = wait
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        return lambda *arguments: self._wait(partial(getattr(self._cursor, name), *arguments))
+
+
 class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
     private_names = "_writer"
 
@@ -94,7 +105,7 @@ class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
         raise NotImplementedError("only SQLAlchemy opens these connections")
 
     def _new_cursor(self) -> Any:
-        return self._adapter.cursor()
+        return _BlockingCursor(self._wait(self._inner._new_cursor().__aenter__), self._wait)
 
     def execute(self, statement: Statement) -> Result:
         if statement.reads and not statement.ahead:
@@ -108,9 +119,6 @@ class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
     def watch_function(self) -> AbstractContextManager[None]:
         """Do nothing, because SQLAlchemy reports the statements and errors."""
         return nullcontext()
-
-    def combine_statements(self) -> None:
-        self._run_in_loop(super().combine_statements)  # the probe uses the adapter's cursor
 
     def _set_driver_autocommit(self, *, is_on: bool) -> None:
         self._run_in_loop(lambda: self._adapter.autocommit(is_on))
