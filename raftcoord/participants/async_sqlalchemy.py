@@ -207,6 +207,7 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
                 self.close()  # the loop may still be closing it, so no statement may follow
         if self._is_interrupted:
             raise _make_interruption_error(function, "returned")
+        self._allow_shared_commit()
         return result
 
     async def _call_and_commit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:

@@ -459,6 +459,21 @@ def test_commit_listener_of_the_engine_can_write(shop: Shop) -> None:
 
 
 @only_sqlalchemy
+@pytest.mark.skipif(KIND not in ("mariadb", "mysql"), reason="the others commit before the listeners")
+def test_commit_listener_of_the_connection_runs_before_the_commit(shop: Shop) -> None:
+    from sqlalchemy import event
+
+    seen = []
+
+    def reserve(session: Any) -> None:
+        service.increase(session, 1)
+        event.listen(session.connection(), "commit", lambda _: seen.append(shop.list_items()))
+
+    assert shop.order(shop.create(reserve=reserve))
+    assert (seen, shop.list_items()) == ([[(1, 0)]], [(1, 1)])
+
+
+@only_sqlalchemy
 @pytest.mark.skipif(KIND != "postgresql", reason="the others continue after a failed statement")
 def test_session_does_not_commit_after_a_caught_error(shop: Shop) -> None:
     from sqlalchemy import event
