@@ -44,6 +44,10 @@ class Caller(Protocol):
         """A description for logs: the authenticated identity, or the name that the caller gave itself."""
 
     @property
+    def client_tag(self) -> int:
+        """The tag under which the caller takes its turns at participants (api/client_tags.py)."""
+
+    @property
     def gone(self) -> bool:
         """Whether the caller has disconnected."""
 

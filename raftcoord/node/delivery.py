@@ -2,6 +2,7 @@
 
 Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered backoff, and immediately
 when the participant connects. Retries may fail indefinitely, so they use at most half of the requests in flight.
+The outcomes of different clients take turns.
 
 An outcome goes to the instance that voted (voters.py). Any instance can get it if the voter has disconnected, reports
 an outage, has stopped answering, or has given up the branch after several failures.
@@ -19,7 +20,6 @@ Nothing here needs to survive a restart. The decision stays open in the ledger, 
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -28,12 +28,14 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
+from raftcoord.api.client_tags import NO_CLIENT
 from raftcoord.core.losses import is_from_replaced_store
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.repairs import damage_limit_message
 from raftcoord.core.tables.damages import LOSS_CODE, Heuristic
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.sagas import Sagas
+from raftcoord.core.turns import Turns
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.completion import AckBatcher
@@ -74,6 +76,7 @@ class _PendingDelivery:
     __slots__ = (
         "asked_at",
         "attempt",
+        "client_tag",
         "failures",
         "is_damaged",
         "is_recorded",
@@ -87,9 +90,10 @@ class _PendingDelivery:
         "voter",
     )
 
-    def __init__(self, txid: TxId, verdict: Verdict) -> None:
+    def __init__(self, txid: TxId, verdict: Verdict, client_tag: int) -> None:
         self.txid = txid
         self.verdict = verdict
+        self.client_tag = client_tag
         self.on_acknowledged: tuple[OnAcknowledged, ...] = ()
         self.session: ParticipantSession | None = None
         self.timer: Timer | None = None
@@ -127,7 +131,14 @@ class Delivery:
         self._routes: dict[str, _DeliveryQueue] = {}
         sessions.on_connected.append(self._on_connected)
 
-    def deliver(self, txid: TxId, verdict: Verdict, branch: str, on_acknowledged: OnAcknowledged | None = None) -> None:
+    def deliver(
+        self,
+        txid: TxId,
+        verdict: Verdict,
+        branch: str,
+        on_acknowledged: OnAcknowledged | None = None,
+        client_tag: int = NO_CLIENT,
+    ) -> None:
         """Send ``verdict`` to ``branch`` until it acknowledges, then call ``on_acknowledged``.
 
         If this delivery is already in progress, only the callback is added.
@@ -135,7 +146,7 @@ class Delivery:
         route = self._routes.get(branch)
         if route is None:
             route = self._routes[branch] = _DeliveryQueue(self, branch)
-        route.add(txid, verdict, on_acknowledged)
+        route.add(txid, verdict, on_acknowledged, client_tag)
 
     def defer_to_voter(
         self, txid: TxId, verdict: Verdict, asker: ParticipantSession, on_result: Callable[[bool], None]
@@ -212,18 +223,18 @@ class _DeliveryQueue:
         self._timers = delivery.timers
         self._bounds: Final = delivery.bounds
         self._name = name
-        self._ready: deque[_PendingDelivery] = deque()
-        self._retries: deque[_PendingDelivery] = deque()
+        self._ready: Turns[_PendingDelivery] = Turns()
+        self._retries: Turns[_PendingDelivery] = Turns()
         self._retries_in_flight: set[_PendingDelivery] = set()
         self.in_flight = 0
         self.pending: dict[TxId, _PendingDelivery] = {}
         self.damaged = 0  # number of pending outcomes that are damaged
         self.waiting_undos: set[_PendingDelivery] = set()
 
-    def add(self, txid: TxId, verdict: Verdict, on_acknowledged: OnAcknowledged | None) -> None:
+    def add(self, txid: TxId, verdict: Verdict, on_acknowledged: OnAcknowledged | None, client_tag: int) -> None:
         outcome = self.pending.get(txid)
         if outcome is None:
-            outcome = self.pending[txid] = _PendingDelivery(txid, verdict)
+            outcome = self.pending[txid] = _PendingDelivery(txid, verdict, client_tag)
             self._queue_in_order(outcome)
             if len(self.pending) > self._bounds.deliveries_pending_max:
                 self._drop_oldest()
@@ -236,7 +247,7 @@ class _DeliveryQueue:
         if self._delivery.replica.ledger[Sagas].find_awaited_step(outcome.txid, self._name) is None:
             self.waiting_undos.discard(outcome)
             outcome.timer = None
-            self._ready.append(outcome)
+            self._ready.add(outcome.client_tag, outcome)
         else:
             self.waiting_undos.add(outcome)
             delay_ms = backoff(polls, _UNDO_POLL_MS_MIN, _UNDO_POLL_MS_MAX)
@@ -263,7 +274,7 @@ class _DeliveryQueue:
             session = self._delivery.sessions.pick(self._name, for_outcome=True)
             if session is None:
                 return
-            outcome = queue.popleft()
+            outcome = queue.pop()
             if self.pending.get(outcome.txid) is not outcome:
                 continue
             if outcome.failures and self._is_acknowledged(outcome):
@@ -289,10 +300,10 @@ class _DeliveryQueue:
     def _on_voter(self, outcome: _PendingDelivery, voter: ParticipantSession | None) -> None:
         outcome.voter = voter
         outcome.is_searched = True
-        (self._retries if outcome.failures else self._ready).append(outcome)
+        (self._retries if outcome.failures else self._ready).add(outcome.client_tag, outcome)
         self._send_ready()
 
-    def _select_queue(self) -> deque[_PendingDelivery]:
+    def _select_queue(self) -> Turns[_PendingDelivery]:
         """Return the retries if one is due and they are below their share, and otherwise the new outcomes."""
         if self._retries and 2 * len(self._retries_in_flight) < self._bounds.deliveries_in_flight_max:
             return self._retries
@@ -348,7 +359,7 @@ class _DeliveryQueue:
 
     def _make_ready(self, outcome: _PendingDelivery) -> None:
         outcome.timer = None
-        self._retries.append(outcome)
+        self._retries.add(outcome.client_tag, outcome)
 
     def _retry(self, outcome: _PendingDelivery) -> None:
         self._make_ready(outcome)

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftcoord.api.client_tags import NO_CLIENT
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.node.sessions import OnVote, ParticipantSession, Sessions, VoteUnknown
 from raftcoord.types import Payload, TxId, Vote, VoteKind
@@ -28,7 +29,18 @@ class PrepareRequest:
     ``is_awaited`` returns whether a vote can still count. ``time`` is a monotonic clock (s).
     """
 
-    __slots__ = ("_is_awaited", "_is_call", "_payload", "_sessions", "_time", "_txid", "_unknown", "_until", "_voted")
+    __slots__ = (
+        "_client_tag",
+        "_is_awaited",
+        "_is_call",
+        "_payload",
+        "_sessions",
+        "_time",
+        "_txid",
+        "_unknown",
+        "_until",
+        "_voted",
+    )
 
     def __init__(
         self,
@@ -40,6 +52,7 @@ class PrepareRequest:
         is_awaited: Callable[[], bool],
         *,
         is_call: bool = False,
+        client_tag: int = NO_CLIENT,
     ) -> None:
         self._sessions = sessions
         self._time = time
@@ -48,13 +61,15 @@ class PrepareRequest:
         self._voted = voted
         self._is_awaited = is_awaited
         self._is_call = is_call
+        self._client_tag = client_tag
         self._until = 0.0
         self._unknown: tuple[VoteUnknown, ...] = ()
 
     def send(self, session: ParticipantSession, timeout_ms: int) -> None:
         """Send the request to ``session``. Raises LocalProtocolError if it cannot be sent."""
         self._until = self._time() + timeout_ms / 1000
-        session.endpoint.prepare(self._txid, self._payload, timeout_ms, partial(self._on_vote, session), self._is_call)
+        voted = partial(self._on_vote, session)
+        session.endpoint.prepare(self._txid, self._payload, timeout_ms, voted, self._is_call, self._client_tag)
         session.votes.add(self._txid, session)  # before the vote, because an abort can come first
         session.open_prepares[self._txid] = self._time()
 

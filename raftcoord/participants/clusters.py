@@ -23,7 +23,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.core.participant import COPY_ADVICE
 from raftcoord.errors import ConfigError, check
 from raftcoord.participants.history import StoreHistory
-from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
+from raftcoord.participants.interface import GetClient, Participant, Reply, Request, WrongCluster
 from raftcoord.types import Payload, TxId, Vote
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -96,6 +96,7 @@ class ClusterPart(Participant):
         self._replies: list[tuple[Request, Reply]] = []
         self._part: str | None = None
         self._on_reply: Callable[[], None] | None = None
+        self._get_client: GetClient = lambda _: None
 
     def identity(self) -> str:
         """Return the identity that all parts share."""
@@ -133,6 +134,7 @@ class ClusterPart(Participant):
         self._part = "" if self._whole.cluster() == cluster else self._name
         if self._on_reply is not None:
             with self._whole.using(self._part) as whole:
+                whole._set_client_lookup(self._get_client)
                 whole._start_threads(self._on_reply)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -201,6 +203,9 @@ class ClusterPart(Participant):
 
     def _count_invalid_payloads(self) -> int:
         return self._whole._count_invalid_payloads()
+
+    def _set_client_lookup(self, get_client: GetClient) -> None:
+        self._get_client = get_client  # ``join`` registers it
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         """Store the callback ``on_reply``, and return whether the participant has its own threads.

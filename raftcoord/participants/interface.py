@@ -136,6 +136,8 @@ Request = Prepare | Commit | Abort
 """A request that ``Participant.run`` handles."""
 Reply = Vote | RaftcoordError | None
 """The reply to a request: a Vote for Prepare, None for Commit and Abort, or the error if the request failed."""
+GetClient = Callable[[TxId], int | None]
+"""Returns the tag of the client that asked for a branch's vote, or None if the branch is inherited."""
 
 
 class Participant(abc.ABC):
@@ -250,6 +252,9 @@ class Participant(abc.ABC):
     def _count_invalid_payloads(self) -> int:
         """Return how many payloads this instance has refused because they do not fit its ``payload`` class."""
         return 0
+
+    def _set_client_lookup(self, get_client: GetClient) -> None:  # noqa: B027 - only participants with a queue need it
+        """Register the function by which the participant orders its own queue; see queue_order.py."""
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         """Register ``on_reply``, and return whether the participant runs requests in its own threads.

@@ -32,7 +32,9 @@ class Instance:
         self.received = 0
         self._free_at = 0.0
 
-    def prepare(self, txid: TxId, payload: Vote, timeout_ms: int, voted: OnVote, is_call: bool) -> None:
+    def prepare(
+        self, txid: TxId, payload: Vote, timeout_ms: int, voted: OnVote, is_call: bool, client_tag: int
+    ) -> None:
         def respond() -> None:
             self.waiting -= 1
             voted(FAILED if self.is_broken else payload)

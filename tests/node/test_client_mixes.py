@@ -1,4 +1,4 @@
-"""Small clients commit, and fleets keep their rate, among other clients. See ``tests/node/mixes``."""
+"""Small clients commit, and fleets and jobs keep their rate, among other clients. See ``tests/node/mixes``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,12 @@ from tests.node.mixes.generator import Mix, Program, Service, generate
 from tests.node.mixes.rules import find_faults
 from tests.node.mixes.world import run
 
-SERVICES = {"stock": Service(1, 0.0025), "mail": Service(8, 0.002), "payment": Service(10_000, 0.4)}
+SERVICES = {
+    "stock": Service(1, 0.0025),
+    "mail": Service(8, 0.002),
+    "payment": Service(10_000, 0.4),
+    "printer": Service(1, 0.005, 0.045),
+}
 STOCK = (("stock",),)
 SHOP = Program("small", 1, STOCK, timeout_s=1.0, begins_s=0.0, rate=10)
 JOB = Program("job", 500, STOCK, timeout_s=30.0, begins_s=1.01, callers=1_500)
@@ -18,6 +23,8 @@ EXAMPLES = {
     "first burst": [SHOP, JOB._replace(connections=48)],
     "job with hundreds of connections": [SHOP, JOB._replace(has_run_before=True)],
     "job that mostly uses a fast participant": [SHOP, JOB._replace(orders=(*STOCK, ("mail",), ("mail",)))],
+    "job that fills the participant's queue": [SHOP, JOB._replace(connections=1, callers=3_000)],
+    "job at a slow participant": [SHOP._replace(orders=(("printer",),), rate=2), JOB._replace(orders=(("printer",),))],
     "fleet that waits for another participant": [SHOP._replace(orders=(("mail",),), timeout_s=0.3), FLEET],
     "fleet with a slow participant": [SHOP._replace(orders=(("payment",),), timeout_s=0.6), FLEET],
     "one short timeout": [SHOP._replace(orders=(("payment",),), timeout_s=5.0, first_timeout_s=0.02), FLEET],

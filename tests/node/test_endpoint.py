@@ -25,7 +25,10 @@ class InProcessEndpoint:
         self.busy = False
         self.waiting = 0
 
-    def prepare(self, txid: TxId, payload: Any, timeout_ms: int, voted: OnVote, is_call: bool = False) -> None:
+    def is_busy_for(self, client_tag: int) -> bool:
+        return self.busy
+
+    def prepare(self, txid: TxId, payload: Any, timeout_ms: int, voted: OnVote, is_call: bool, client_tag: int) -> None:
         self.heard.append((txid, payload))
         asyncio.get_running_loop().call_soon(voted, self.vote)
 

@@ -182,20 +182,6 @@ async def test_submit_that_cannot_move_commits_after_the_partition(obstacle: str
         assert (await running).committed
 
 
-async def test_submits_in_the_fair_queue_commit() -> None:
-    async with connected(prepare=SILENCE) as world:
-        (await Caller.of(world.first)).submit(TxId.new(), "bank").cancel()
-        running = []
-        for _ in range(20):
-            running += [world.start(world.client.submit, {"bank": 1}, timeout=LONG_S) for _ in range(20)]
-            await asyncio.wait(running, timeout=0.01)
-        assert len(world.first.node.transactions.running) < len(running)
-        world.isolate()
-        world.bank.script["prepare"] = YES
-        world.bank.speak(YES)
-        assert all(await asyncio.gather(*running))
-
-
 async def test_proposal_is_handed_over_only_for_the_same_payloads() -> None:
     async with connected() as world:
         world.first.consensus.held = True

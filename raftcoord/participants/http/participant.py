@@ -38,6 +38,7 @@ from raftcoord.participants.http.protocol import (
 from raftcoord.participants.interface import (
     AlreadyCommitted,
     BranchLost,
+    GetClient,
     NotPrepared,
     Participant,
     Prepare,
@@ -172,6 +173,9 @@ class HttpParticipant(Participant):
         """
         self._dispatcher.submit(self._source, batch)
         return self._dispatcher.collect(self._source, 0.0 if self._source.on_reply else self.look_s)
+
+    def _set_client_lookup(self, get_client: GetClient) -> None:
+        self._source.get_client = get_client
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
         self._source.on_reply = on_reply

@@ -1,7 +1,6 @@
-"""Generated mixes of clients, which run against the real fair queue in simulated time.
+"""Generated mixes of clients, which run against a node's real limits and a participant's real queue.
 
     python -m tests.node.mixes --count 300
 
-``generator`` draws a mix from a seed, ``world`` runs it, and ``rules`` judges the result. To compare an earlier
-release, put its source first on ``PYTHONPATH``, and start Python with ``-P``.
+``generator`` draws a mix from a seed, ``world`` runs it in simulated time, and ``rules`` judges the result.
 """

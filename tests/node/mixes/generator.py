@@ -9,15 +9,16 @@ CONNECTIONS: Final = (1, 2, 8, 48, 150, 300, 500)
 
 
 class Service(NamedTuple):
-    """A participant that works on ``threads`` requests at a time, and queues the others in order."""
+    """A participant that runs ``threads`` requests at a time. A vote takes ``work_s``, and an outcome ``outcome_s``."""
 
     threads: int
     work_s: float
+    outcome_s: float = 0.0
 
     @property
     def capacity(self) -> float:
-        """The most requests per second."""
-        return self.threads / self.work_s
+        """The most transactions per second."""
+        return self.threads / (self.work_s + self.outcome_s)
 
 
 class Program(NamedTuple):
@@ -53,8 +54,10 @@ def generate(seed: int) -> Mix:
     """Return one or two small clients, and a fleet, a job or both, which begin while the small clients work."""
     rng = random.Random(seed)
     threads = rng.choice([1, 4])
+    total_s = threads / rng.choice([20, 50, 200, 400, 1_000])
+    outcome_s = total_s * rng.choice([0.0, 0.5, 0.9])
     services = {
-        "stock": Service(threads, threads / rng.choice([400, 600, 1_000])),
+        "stock": Service(threads, total_s - outcome_s, outcome_s),
         "mail": Service(8, 0.002),
         "payment": Service(10_000, rng.choice([0.25, 0.4, 0.8])),
     }

@@ -32,7 +32,7 @@ def _abort_without_undo(self: Any, txid: Any) -> None:
 
 
 def _queue_at_once(self: Any, outcome: Any, polls: int = 0) -> None:
-    self._ready.append(outcome)
+    self._ready.add(outcome.client_tag, outcome)
 
 
 def _answer_at_once(self: Any, txid: Any, branch: str, status: Any) -> Any:

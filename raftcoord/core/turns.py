@@ -1,0 +1,52 @@
+"""A queue in which clients take turns, so that one with many items does not delay the others."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Hashable, Iterator
+from itertools import chain
+from typing import Generic, TypeVar
+
+_T = TypeVar("_T")
+
+
+class Turns(Generic[_T]):
+    """Returns one item of each client in turn. A client that had no items joins at the end of the round.
+
+    A client's urgent items come before its other items. Within each kind, the oldest comes first.
+    """
+
+    def __init__(self) -> None:
+        self._by_client: OrderedDict[Hashable, tuple[deque[_T], deque[_T]]] = OrderedDict()
+        """The urgent and the other items of each client that has any. The first client is next."""
+
+    def __bool__(self) -> bool:
+        return bool(self._by_client)
+
+    def __iter__(self) -> Iterator[_T]:
+        """Yield the items in the order in which ``pop`` would return them."""
+        clients = deque(chain(urgent, others) for urgent, others in self._by_client.values())
+        while len(clients) > 1:
+            items = clients.popleft()
+            for item in items:
+                yield item
+                clients.append(items)
+                break
+        yield from chain(*clients)
+
+    def add(self, client: Hashable, item: _T, *, is_urgent: bool = False) -> None:
+        queues = self._by_client.get(client)
+        if queues is None:
+            queues = self._by_client[client] = deque(), deque()
+        urgent, others = queues
+        (urgent if is_urgent else others).append(item)
+
+    def pop(self) -> _T:
+        """Remove and return the next item. The queue must not be empty."""
+        client, (urgent, others) = next(iter(self._by_client.items()))
+        item = (urgent or others).popleft()
+        if urgent or others:
+            self._by_client.move_to_end(client)
+        else:
+            del self._by_client[client]
+        return item
