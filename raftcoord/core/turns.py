@@ -19,9 +19,10 @@ class Turns(Generic[_T]):
     def __init__(self) -> None:
         self._by_client: OrderedDict[Hashable, tuple[deque[_T], deque[_T]]] = OrderedDict()
         """The urgent and the other items of each client that has any. The first client is next."""
+        self._count = 0
 
-    def __bool__(self) -> bool:
-        return bool(self._by_client)
+    def __len__(self) -> int:
+        return self._count
 
     def __iter__(self) -> Iterator[_T]:
         """Yield the items in the order in which ``pop`` would return them."""
@@ -40,11 +41,13 @@ class Turns(Generic[_T]):
             queues = self._by_client[client] = deque(), deque()
         urgent, others = queues
         (urgent if is_urgent else others).append(item)
+        self._count += 1
 
     def pop(self) -> _T:
         """Remove and return the next item. The queue must not be empty."""
         client, (urgent, others) = next(iter(self._by_client.items()))
         item = (urgent or others).popleft()
+        self._count -= 1
         if urgent or others:
             self._by_client.move_to_end(client)
         else:

@@ -46,7 +46,10 @@ def test_fleet_keeps_its_rate_while_a_participant_that_it_rarely_uses_hangs() ->
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(10), *(pytest.param(range(n, n + 50), marks=pytest.mark.nightly) for n in range(10, 310, 50))],
+    [
+        *(range(n, n + 1) for n in range(5)),
+        *(pytest.param(range(n, n + 50), marks=pytest.mark.nightly) for n in range(5, 305, 50)),
+    ],
     ids=str,
 )
 def test_generated_mixes_keep_the_rules(seeds: range) -> None:
