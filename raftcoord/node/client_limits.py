@@ -44,7 +44,7 @@ _DEMAND_DECAY: Final = 0.9
 
 
 class ClientLoad:
-    """What one client has open at this node.
+    """One client's open requests at this node.
 
     ``methods`` holds the plain request handlers. ``counted`` holds handlers for the same methods, but these pass new
     work through ``ClientLimits._admit``.

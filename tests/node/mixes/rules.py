@@ -37,7 +37,7 @@ def _is_protected(mix: Mix, small: Program) -> bool:
 def _compute_least_rate(mix: Mix, large: Program) -> float:
     """Return the rate at which either the program's callers or its part of a participant are always busy.
 
-    It is 0 if the program has so many callers that they time out in their own queue.
+    It is 0 for a fleet whose callers time out in their own queue.
     """
     latency_s = 0.001 + max(mix.services[name].work_s for name in large.participants)
     rate = large.callers / latency_s
