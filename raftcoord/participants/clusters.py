@@ -96,7 +96,7 @@ class ClusterPart(Participant):
         self._replies: list[tuple[Request, Reply]] = []
         self._part: str | None = None
         self._on_reply: Callable[[], None] | None = None
-        self._get_client: GetClient = lambda _: None
+        self._get_client: GetClient | None = None
 
     def identity(self) -> str:
         """Return the identity that all parts share."""
@@ -132,9 +132,10 @@ class ClusterPart(Participant):
         with suppress(WrongCluster):  # the first part belongs to another cluster
             self._whole.join(cluster)
         self._part = "" if self._whole.cluster() == cluster else self._name
-        if self._on_reply is not None:
-            with self._whole.using(self._part) as whole:
+        with self._whole.using(self._part) as whole:
+            if self._get_client is not None:
                 whole._set_client_lookup(self._get_client)
+            if self._on_reply is not None:
                 whole._start_threads(self._on_reply)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
