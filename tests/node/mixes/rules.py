@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from tests.node.mixes.generator import Mix, Program
-from tests.node.mixes.world import Result
+from tests.node.mixes.world import END_S, STEADY_S, Result
+
+_RATE_RESOLUTION: Final = 1 / (END_S - STEADY_S)
+"""The rate of a single commit."""
 
 
 def find_faults(mix: Mix, results: list[Result]) -> Iterator[str]:
@@ -13,7 +17,7 @@ def find_faults(mix: Mix, results: list[Result]) -> Iterator[str]:
         if program.kind == "small":
             if result.failed and _is_protected(mix, program):
                 yield f"{result.failed} submits of a small client failed, and {result.committed} committed"
-        elif result.rate < 0.9 * (expected := _compute_least_rate(mix, program)):
+        elif result.rate + _RATE_RESOLUTION < 0.9 * (expected := _compute_least_rate(mix, program)):
             yield f"a {program.kind} committed {result.rate:.0f} per second instead of {expected:.0f}"
 
 
