@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raftcoord.core.turns import Turns
-from raftcoord.participants import managed, worker
+from raftcoord.participants import sql_requests, worker
 from raftcoord.participants.clusters import ClusterPart
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Reply, Request
@@ -143,7 +143,7 @@ def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
 @pytest.fixture(autouse=True)
 def slow_functions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every call count as slow, so that it ends its batch."""
-    monkeypatch.setattr(managed, "GROUP_COMMIT_S", 0)
+    monkeypatch.setattr(sql_requests, "GROUP_COMMIT_S", 0)
     monkeypatch.setattr(worker, "_BATCH_S", 0)
 
 
