@@ -8,6 +8,7 @@ slow consumer of the results does not count as latency.
 
 The window cannot foresee a sudden slowdown, which makes the items that are already running time out. Those are
 submitted again through the narrowed window, unless the caller has fixed their txid or their number of attempts.
+A participant that does not even apply the abort counts as down, and its further timeouts do not hold the batch back.
 """
 
 from __future__ import annotations
@@ -110,6 +111,8 @@ class BatchSubmitter:
         self._window = BatchWindow(concurrency, self._timeout)
         self._gate = _Gate(self._window)
         self._may_have_outcomes_queued = False
+        self._hung: set[str] = set()
+        """The participants that have not applied an abort in time, and have not been part of a commit since."""
 
     async def results(self, transactions: Transactions) -> AsyncIterator[Outcome | NoOutcome]:
         """Yield the results in input order, for AsyncClient."""
@@ -198,13 +201,14 @@ class BatchSubmitter:
                 result, timed_out = await self._send_and_measure(send, slot)
                 if timed_out is None:
                     self._may_have_outcomes_queued = True
-                if timed_out is None or is_alone:
+                    if result:
+                        self._hung.difference_update(_list_participants(payloads))
                     return result
                 # Each earlier item can have left a ``confirm`` in the queue. The abort waits behind them, and keeps
                 # its slot, so that no item starts before they have finished.
                 is_released = await self._release(timed_out, payloads, slot.size * self._timeout)
                 self._may_have_outcomes_queued = False
-                if not is_released or not repeats:
+                if is_alone or not is_released or not repeats:
                     return result
                 repeats -= 1
                 if slot.size > 1:  # otherwise the queue is empty now, so the item keeps its slot
@@ -226,11 +230,12 @@ class BatchSubmitter:
             result = NoOutcome(error)
         latency_s = clock() - began
         last = result if isinstance(result, Outcome) else await self._find_last_attempt(result.error)
-        if last is not None and last.cause is AbortCause.NO_ANSWER:
+        is_late = last is not None and last.cause is AbortCause.NO_ANSWER
+        if last is not None and is_late and last.branch not in self._hung:
             self._window.record_timeout(slot)
             return result, last.txid
         # A wait for a node or participant that is down is not a queue. One item at a time would only fail more slowly.
-        is_outage = isinstance(result, NoOutcome) and isinstance(result.error, Unavailable | InDoubt)
+        is_outage = is_late or (isinstance(result, NoOutcome) and isinstance(result.error, Unavailable | InDoubt))
         self._window.record_latency(slot, 0.0 if is_outage else latency_s)
         return result, None
 
@@ -243,9 +248,15 @@ class BatchSubmitter:
 
     async def _release(self, txid: TxId, payloads: Submittable, timeout: float) -> bool:
         """Wait until the participants have applied an abort, so that its reservations cannot make a repeat fail."""
-        participants = [name for step in payloads for name in step] if isinstance(payloads, list) else list(payloads)
         deadline = asyncio.get_running_loop().time() + timeout
-        return await self._get_executor().release(txid, participants, deadline) is None
+        unreleased = await self._get_executor().release(txid, _list_participants(payloads), deadline)
+        if unreleased is not None:
+            self._hung.add(unreleased)
+        return unreleased is None
+
+
+def _list_participants(payloads: Submittable) -> list[str]:
+    return [name for step in payloads for name in step] if isinstance(payloads, list) else list(payloads)
 
 
 def _copy_item(item: Any) -> Any:

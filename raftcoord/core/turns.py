@@ -13,12 +13,13 @@ _T = TypeVar("_T")
 class Turns(Generic[_T]):
     """Returns one item of each client in turn. A client that had no items joins at the end of the round.
 
-    A client's urgent items come before its other items. Within each kind, the oldest comes first.
+    Urgent items come before all others, in the order of their arrival.
     """
 
     def __init__(self) -> None:
-        self._by_client: OrderedDict[Hashable, tuple[deque[_T], deque[_T]]] = OrderedDict()
-        """The urgent and the other items of each client that has any. The first client is next."""
+        self._urgent: deque[_T] = deque()
+        self._by_client: OrderedDict[Hashable, deque[_T]] = OrderedDict()
+        """The other items of each client that has any. The first client is next."""
         self._count = 0
 
     def __len__(self) -> int:
@@ -26,7 +27,8 @@ class Turns(Generic[_T]):
 
     def __iter__(self) -> Iterator[_T]:
         """Yield the items in the order in which ``pop`` would return them."""
-        clients = deque(chain(urgent, others) for urgent, others in self._by_client.values())
+        yield from self._urgent
+        clients = deque(map(iter, self._by_client.values()))
         while len(clients) > 1:
             items = clients.popleft()
             for item in items:
@@ -36,19 +38,20 @@ class Turns(Generic[_T]):
         yield from chain(*clients)
 
     def add(self, client: Hashable, item: _T, *, is_urgent: bool = False) -> None:
-        queues = self._by_client.get(client)
-        if queues is None:
-            queues = self._by_client[client] = deque(), deque()
-        urgent, others = queues
-        (urgent if is_urgent else others).append(item)
+        if is_urgent:
+            self._urgent.append(item)
+        else:
+            self._by_client.setdefault(client, deque()).append(item)
         self._count += 1
 
     def pop(self) -> _T:
         """Remove and return the next item. The queue must not be empty."""
-        client, (urgent, others) = next(iter(self._by_client.items()))
-        item = (urgent or others).popleft()
         self._count -= 1
-        if urgent or others:
+        if self._urgent:
+            return self._urgent.popleft()
+        client, items = next(iter(self._by_client.items()))
+        item = items.popleft()
+        if items:
             self._by_client.move_to_end(client)
         else:
             del self._by_client[client]

@@ -30,6 +30,8 @@ _HOOKS: Final = (
     "__getattribute__",
     "__del__",
     "_missing_",
+    "model_validate",
+    "model_validate_json",
 )
 _LEAF_SCHEMAS: Final = ("str", "int", "float", "bool", "bytes", "none", "decimal", "uuid", "datetime", "date", "any")
 _OTHER_SCHEMAS: Final = ("literal", "enum", "list", "tuple", "dict", "nullable", "union", "default")
@@ -54,7 +56,7 @@ def is_passive(kind: Any, outer: tuple[type, ...] = ()) -> bool:
     return all(
         each.default_factory in _FACTORIES
         and not _is_descriptor(kind, each.name)
-        and is_passive(hints[each.name], (*outer, kind))
+        and (not each.init or is_passive(hints[each.name], (*outer, kind)))  # otherwise, it keeps its default
         for each in dataclasses.fields(kind)
     )
 

@@ -1,9 +1,10 @@
 """The order in which a participant serves its waiting requests.
 
-- Clients take turns, one request each. A batch job therefore delays another client by one request.
-- An outcome belongs to the client that asked for the vote, and goes before that client's prepares. So outcomes do not
-  fall behind, and a client's slow outcomes delay only its own votes.
-- The outcomes of inherited branches take turns like one more client.
+- Outcomes go first, so they do not fall behind, and a vote sees the commits that have arrived before it. They cannot
+  starve the votes, because each follows a vote of this instance.
+- Clients take turns with their prepares, one each. A batch job therefore delays another client by one prepare.
+- The outcomes of inherited branches, which can be a long backlog, take turns like one more client.
+- Among retries, outcomes take turns too.
 - The requests of one txid keep their order.
 
 Requests wait in the worker (worker.py), in a participant that runs one function at a time (managed.py), or for a thread
@@ -42,7 +43,7 @@ class BranchClients:
         self._tags.pop(txid, None)
 
 
-def sort_into_turns(requests: Iterable[Request], get_client: GetClient) -> list[Request]:
+def sort_into_turns(requests: Iterable[Request], get_client: GetClient, *, are_retries: bool = False) -> list[Request]:
     """Return the requests in the order in which to serve them.
 
     To continue the round after serving some, pass the rest of the result again, followed by the new requests.
@@ -54,5 +55,6 @@ def sort_into_turns(requests: Iterable[Request], get_client: GetClient) -> list[
         txid = request.txid
         if isinstance(request, Prepare):
             preparing.add(txid)
-        turns.add(clients.setdefault(txid, get_client(txid)), request, is_urgent=txid not in preparing)
+        client = clients.setdefault(txid, get_client(txid))
+        turns.add(client, request, is_urgent=not (are_retries or client is None or txid in preparing))
     return list(turns)

@@ -99,7 +99,22 @@ class NestedHook(pydantic.BaseModel):
     colour: LookedUp
 
 
-@pytest.mark.parametrize("kind", [Line, Cart, Model])
+class OwnValidate(pydantic.BaseModel, extra="forbid"):
+    @classmethod
+    def model_validate(cls, *arguments: Any, **options: Any) -> Any: ...
+
+
+@dataclass
+class Unresolvable:
+    value: Undefined  # noqa: F821
+
+
+@dataclass
+class WithUnreadField:
+    cached: Unresolvable | None = field(init=False, default=None)
+
+
+@pytest.mark.parametrize("kind", [Line, Cart, Model, WithUnreadField])
 def test_class_of_plain_fields_is_passive(kind: type) -> None:
     assert is_passive(kind)
 
@@ -108,7 +123,7 @@ def test_class_of_plain_fields_is_passive(kind: type) -> None:
     "kind",
     [
         *(Checked, Inherits, Contains, Generated, OwnInit, WithSetter),
-        *(PydanticDataclass, Validated, GeneratedModel, PostInit, NestedHook),
+        *(PydanticDataclass, Validated, GeneratedModel, PostInit, NestedHook, OwnValidate),
     ],
 )
 def test_class_that_runs_code_is_not_passive(kind: type) -> None:

@@ -188,7 +188,7 @@ async def test_client_overtakes_requests_of_a_running_batch(tmp_path: Path, kind
 
 @pytest.mark.parametrize("kind", KINDS)
 @in_event_loop
-async def test_outcomes_go_before_the_prepares_of_their_client(tmp_path: Path, kind: Any) -> None:
+async def test_outcomes_go_before_the_prepares_of_every_client(tmp_path: Path, kind: Any) -> None:
     async with open_scene(kind(tmp_path, Calls())) as scene:
         await scene.prepare("j0", JOB)
         await scene.prepare("j1", JOB)
@@ -197,7 +197,7 @@ async def test_outcomes_go_before_the_prepares_of_their_client(tmp_path: Path, k
         await scene.send("commit", "j0")
         await scene.send("abort", "j1", node=1)
         await scene.prepare("s0", SHOP)
-        assert await scene.release() == ["commit j0", "vote s0", "abort j1", "vote j2"]
+        assert await scene.release() == ["commit j0", "abort j1", "vote j2", "vote s0"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
