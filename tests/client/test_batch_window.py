@@ -191,6 +191,12 @@ def test_item_that_times_out_alone_is_not_repeated() -> None:
     assert run.failed == run.node.timeouts == 3
 
 
+def test_hung_participant_does_not_keep_the_window_narrow() -> None:
+    run = run_batch(Shop(lambda _: 1e6, threads=1), 200)
+    assert run.failed == run.node.timeouts == 200
+    assert run.node.open_max == WIDEST
+
+
 def finish_round(window: BatchWindow, latency_s: float) -> None:
     """Fill the window, and finish its items. A window of one needs two such calls."""
     for slot in [window.start() for _ in range(window.size)]:
