@@ -14,7 +14,8 @@ from unittest.mock import patch
 
 from sqlalchemy import NullPool, create_engine, text
 
-from raftcoord import Aborted, Client, NotLocked, RaftcoordError, limits, separately, testing
+import raftcoord  # the previous release also imports this module, and lacks some names
+from raftcoord import Aborted, Client, NotLocked, RaftcoordError, limits, testing
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import ensure_table
 from raftcoord.integrations.sqlalchemy import JoinTicket, Session, attach
@@ -207,9 +208,9 @@ class Shop:
     def two_blocks(self, _: Any) -> None:
         engine = attach(create_engine(self._urls["stock"].replace(":", "+psycopg:", 1), poolclass=NullPool), "stock")
         with Session(engine, client=self._client) as first, Session(engine, client=self._client) as second:
-            with separately():
+            with raftcoord.separately():
                 self.call(first, "stock")
-            with separately():
+            with raftcoord.separately():
                 self.call(second, "points", self.work)
             first.commit()
             with self.lock():

@@ -56,8 +56,10 @@ def read_response(connection: Any) -> Result:
         connection._next_seq_id = 1
         count = connection._read_query_result()
         rows = list(connection._result.rows or ())
-        while connection._result.has_next:  # the status of a compound statement
-            connection.next_result()
+        while True:
+            if not connection._result.has_next:
+                break
+            connection.next_result()  # the status of a compound statement
     finally:
         if hook is not None:
             connection._read_packet = hook
