@@ -4,8 +4,6 @@ pdoc reads the docstrings of the modules in modules.toml. There is one page per 
 appears once.
 """
 
-from __future__ import annotations
-
 import ast
 import enum
 import inspect
@@ -197,7 +195,7 @@ def _declaration(member: doc.Doc[Any]) -> str:
         if not member.obj.__module__.startswith("raftcoord"):
             return ""
         node = ast.parse(textwrap.dedent(inspect.getsource(member.obj))).body[0]
-    except (AttributeError, OSError, TypeError):  # generated, such as the constructor of a dataclass
+    except AttributeError, OSError, TypeError:  # generated, such as the constructor of a dataclass
         return ""
     if isinstance(node, ast.ClassDef):
         fields = [each for each in node.body if isinstance(each, ast.Assign | ast.AnnAssign)]

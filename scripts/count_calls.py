@@ -6,8 +6,6 @@ To measure another commit, put its source on PYTHONPATH. The script starts each 
 itself, which answers each line of its input with its count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -8,8 +8,6 @@ host processes run all of them, so that one machine is enough. One client in ten
 To measure another commit, put its source on PYTHONPATH. The CPU and memory figures need Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools
@@ -25,7 +23,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 import uvloop
@@ -43,8 +41,6 @@ from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
 from raftcoord.tools.bench.usage import NODES, CpuMeter, node_pids, peak_resident_bytes
 from raftcoord.types import Payload, TxId, Vote
-
-T = TypeVar("T")
 
 PARTICIPANTS = ("stock", "payments")
 INSTANCES_PER_HOST = 250
@@ -187,7 +183,7 @@ class HostProcess:
         self._pool = ProcessPoolExecutor(1, context, initializer=self._set_up, initargs=(config.path,))
         self._pid = self._pool.submit(os.getpid).result()
 
-    def begin(self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> Future[T]:
+    def begin[T](self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> Future[T]:
         """Call a method of the Host."""
         return self._pool.submit(self._call, method, *arguments)
 
@@ -216,7 +212,7 @@ class HostProcess:
         os._exit(1)
 
     @classmethod
-    def _call(cls, method: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+    def _call[T](cls, method: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
         return asyncio.run_coroutine_threadsafe(method(cls._host, *arguments), cls._loop).result()
 
 

@@ -6,8 +6,6 @@ A package index shows the README without the other files, so its links and pictu
 installation command must name the package. If ADDRESS is empty, the links stay as they are.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

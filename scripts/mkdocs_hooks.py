@@ -3,8 +3,6 @@
 The README becomes the home page, and docs/README.md becomes the navigation. Each linked source file gets a page.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

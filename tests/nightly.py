@@ -5,8 +5,6 @@ tested, and name the command that repeats each failure. Exit codes: 0 no failure
 usage, 130 Ctrl-C.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Errors cross process boundaries: worker pools, Celery and test runners pickle them."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

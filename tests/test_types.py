@@ -1,7 +1,5 @@
 """Values are valid or cannot be created, with tests at each limit and one past it."""
 
-from __future__ import annotations
-
 import copy
 import subprocess
 import sys

@@ -18,10 +18,6 @@ jobs:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"]
     steps:
       - uses: actions/checkout@v7
         with:
@@ -29,7 +25,7 @@ jobs:
       - uses: actions/setup-python@v7
         id: python
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run
         env:
           PYTHON: ${{ steps.python.outputs.python-path }}

@@ -1,7 +1,5 @@
 """raftcoord txn allow-keys: ends the refusal of unknown keys without a time."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

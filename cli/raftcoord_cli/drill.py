@@ -1,7 +1,5 @@
 """raftcoord demo, drill and report: real failures under load, and a check of every outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable, Sequence

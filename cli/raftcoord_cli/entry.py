@@ -1,7 +1,5 @@
 """The entry point of ``raftcoord``. It handles Ctrl-C while Python is still importing the command line."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ Exit codes: 0 committed or held, 1 internal, 2 usage, 3 aborted, 4 in doubt, 5 u
 was broken, 130 interrupted.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

@@ -1,7 +1,5 @@
 """raftcoord job: inspects and manages undos and tasks. This module also prints a key's history for ``txn why``."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -357,7 +355,7 @@ def _fetch_outcome(attempt: AttemptRow, history: RequestHistory, config: Config)
     try:
         with connect(config, "txn") as client:
             answer = client.status(attempt.txid, timeout=_STATUS_TIMEOUT_S)
-    except (Unavailable, Overloaded):
+    except Unavailable, Overloaded:
         return attempt._replace(reason="the cluster has no quorum, or cannot be reached")
     if answer.state in (State.COMMITTED, State.ABORTED):
         return attempt._replace(

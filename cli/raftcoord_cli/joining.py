@@ -1,7 +1,5 @@
 """raftcoord node invite and node join: add a node on another machine with a token."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final

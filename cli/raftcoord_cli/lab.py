@@ -1,7 +1,5 @@
 """raftcoord lab: compares commit protocols under the same faults."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """raftcoord resource finish-lost: shows the evidence for the branches of a lost ledger, and finishes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

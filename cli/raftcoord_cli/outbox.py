@@ -1,18 +1,15 @@
 """raftcoord outbox: sends messages that programs have written in their transactions."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftcoord_cli.options import (
     CommandGroup,
     FiniteFloatRange,
-    Function,
     Output,
     complete_resource_name,
     format_count,
@@ -24,7 +21,7 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
 
 
-def with_relay_options(*, required: bool) -> Callable[[Function], Function]:
+def with_relay_options[Function: Callable[..., Any]](*, required: bool) -> Callable[[Function], Function]:
     """Add the outbox relay options."""
     return with_options(
         click.option(

@@ -1,7 +1,5 @@
 """Prints a transaction's outcome for the txn commands, and warns about databases that could not be checked."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 

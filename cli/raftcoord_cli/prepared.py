@@ -1,7 +1,5 @@
 """raftcoord participant prepared: lists a participant's prepared branches with their payloads."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any, Final
 

@@ -3,8 +3,6 @@
 Ctrl-C interrupts the running statement, and Ctrl-D exits.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import code

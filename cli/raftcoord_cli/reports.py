@@ -1,7 +1,5 @@
 """Prints progress and results for demos, drills, benchmarks and simulations, and transaction explanations."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """raftcoord resource and resolver: the databases in cluster.yaml, and their prepared branches."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

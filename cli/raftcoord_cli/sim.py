@@ -1,7 +1,5 @@
 """raftcoord sim: runs the real code on a virtual clock, with random faults that can be repeated by their seed."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -5,8 +5,6 @@ per line. Cells are never truncated, and identifying columns such as the txid ar
 row is one complete line, for grep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

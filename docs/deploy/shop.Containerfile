@@ -2,7 +2,7 @@
 #
 #   podman build -t shop --build-context dist=dist -f docs/deploy/shop.Containerfile docs/examples/django_shop
 
-FROM docker.io/library/python:3.13-slim
+FROM docker.io/library/python:3.15-slim
 COPY --from=dist raftcoord-*.whl /tmp/
 RUN pip install --no-cache-dir "$(ls /tmp/raftcoord-*.whl)[databases]" django gunicorn
 WORKDIR /opt/shop

@@ -1,11 +1,9 @@
 """Code shared by the integrations: savepoints for participant calls, abort reasons, and retries."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from raftcoord._frameworks.http import after_commit
 from raftcoord.client.asynchronous import AsyncClient
@@ -18,7 +16,6 @@ from raftcoord.databases.failures import as_unavailable, transient_cause, unwrap
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.steps.request import Request
 
-_T = TypeVar("_T")
 _JITTER: Final = random.SystemRandom()
 
 
@@ -82,14 +79,14 @@ def require_sync_client(client: object, function: str) -> Client:
     )
 
 
-def run_with_retries(
+def run_with_retries[T](
     request: Request,
     block: Callable[[], AbstractContextManager[Transaction]],
-    work: Callable[[], _T],
+    work: Callable[[], T],
     attempts: int,
     wrapped: type[Exception],
     completion: Completion | None = None,
-) -> _T:
+) -> T:
     """Run ``work`` with the same retry rules as ``Client.run``.
 
     ``block`` opens the framework's transaction for each attempt. ``wrapped`` is the exception class in which the
@@ -97,7 +94,7 @@ def run_with_retries(
     """
     last: Transaction | None = None
 
-    def run_attempt() -> _T:
+    def run_attempt() -> T:
         nonlocal last
         last = None
         try:

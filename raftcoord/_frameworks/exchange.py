@@ -1,7 +1,5 @@
 """Framework-independent handling of a request to a decorated view: commit, store and replay its response."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable

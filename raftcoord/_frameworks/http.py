@@ -1,7 +1,5 @@
 """Maps transaction errors to HTTP responses. integrations/http.py re-exports the public names."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final, NamedTuple
 

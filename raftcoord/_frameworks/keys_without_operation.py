@@ -7,8 +7,6 @@ Such a row has one of two forms:
   from ``describe_body`` or ``describe_form``. The hashes are stored, so the descriptions must not change.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from operator import itemgetter
@@ -67,7 +65,7 @@ def is_random_uuid(key: str) -> bool:
 def describe_body(body: bytes) -> object:
     try:
         return json.dumps(json.loads(body, parse_float=lambda text: {"": text}), sort_keys=True)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return body
 
 

@@ -4,8 +4,6 @@ It would stay committed after the rollback of the outer one, and a retry would c
 the enclosures that are open at its start, and is free of them once they have closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token

@@ -4,8 +4,6 @@ Deadlines and delays use the event loop's ``loop.time()``. The wall clock is use
 timestamps.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

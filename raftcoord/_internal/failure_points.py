@@ -3,8 +3,6 @@
 Each caller first checks ``hook``, which is None outside of tests. So a point costs one attribute lookup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple

@@ -3,8 +3,6 @@
 Each function imports fcntl itself, because Windows lacks it and clients import this module there.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import IO, Any
 

@@ -3,8 +3,6 @@
 The checks compare process ids, because some servers fork without running Python's hooks.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

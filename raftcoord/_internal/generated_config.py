@@ -4,8 +4,6 @@ The setting refers to the ``data`` directory next to the file. Some generated fi
 when the directory is moved.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -38,7 +36,7 @@ def has_ledger(directory: Path) -> bool:
     """Return whether ``directory`` contains any node's data. Raises OSError if it cannot be read."""
     try:
         return any((each / "node.db").exists() for each in directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 

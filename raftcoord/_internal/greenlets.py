@@ -4,8 +4,6 @@ asyncio records the running event loop per real thread. So while one greenlet ru
 inside it: Django refuses their queries, and they cannot run a second loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys

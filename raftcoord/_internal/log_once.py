@@ -1,7 +1,5 @@
 """Warnings that would otherwise repeat on every request."""
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache
 

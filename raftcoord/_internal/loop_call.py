@@ -1,24 +1,20 @@
 """Runs a coroutine in another thread's event loop, so that the waiting thread receives every kind of ending."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future, wait
 from contextlib import suppress
 from contextvars import Context, copy_context
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from raftcoord._internal.env import monotonic
 
 LOOP_CHECK_S: Final = 0.2
 """How often a waiting thread checks that the loop is still running (s)."""
 
-_T = TypeVar("_T")
 
-
-class LoopCall(Generic[_T]):
+class LoopCall[T]:
     """Starts ``work()`` in a new task, in ``context`` or else in a copy of the caller's context.
 
     ``future`` receives the result, or the error of the work or of creating its task. If the task is cancelled or the
@@ -28,10 +24,10 @@ class LoopCall(Generic[_T]):
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        work: Callable[[], Coroutine[Any, Any, _T]],
+        work: Callable[[], Coroutine[Any, Any, T]],
         context: Context | None = None,
     ) -> None:
-        self.future: Future[_T] = Future()
+        self.future: Future[T] = Future()
         self._loop = loop
         self._task: asyncio.Task[None] | None = None  # the loop keeps only weak references
         try:
@@ -53,7 +49,7 @@ class LoopCall(Generic[_T]):
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(lambda: self._task and self._task.cancel())
 
-    def _start(self, work: Callable[[], Coroutine[Any, Any, _T]], context: Context) -> None:
+    def _start(self, work: Callable[[], Coroutine[Any, Any, T]], context: Context) -> None:
         running = self._run(work)
         try:
             try:
@@ -65,10 +61,10 @@ class LoopCall(Generic[_T]):
             running.close()
             self.future.set_exception(error)
 
-    async def _run(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> None:
+    async def _run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> None:
         try:
             self.future.set_result(await work())
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             raise
         except BaseException as error:  # SystemExit would stop the loop
             self.future.set_exception(error)

@@ -1,7 +1,5 @@
 """A long-lived event loop in a background thread, which lets separate calls share asynchronous clients."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref
@@ -88,7 +86,7 @@ class LoopThread:
         async def run_and_set_result() -> None:
             try:
                 result.set_result(await work)
-            except (asyncio.CancelledError, GeneratorExit):
+            except asyncio.CancelledError, GeneratorExit:
                 raise
             except BaseException as error:  # SystemExit would stop the loop
                 result.set_exception(error)

@@ -1,17 +1,14 @@
 """Helpers for creating and running event loops. ``run`` uses uvloop if it is installed (the "fast" extra)."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Coroutine
 from inspect import isawaitable
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 from raftcoord._internal import greenlets, logs
 from raftcoord._internal.env import monotonic
 
-_T = TypeVar("_T")
 _POLL_INTERVAL_S: Final = 0.01
 
 
@@ -35,7 +32,7 @@ def new_unfrozen_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def run(main: Coroutine[Any, Any, _T]) -> _T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run ``main`` like ``asyncio.run``, using uvloop if it is available."""
     greenlets.isolate_event_loops()
     with asyncio.Runner(loop_factory=get_uvloop_factory()) as runner:
@@ -43,11 +40,11 @@ def run(main: Coroutine[Any, Any, _T]) -> _T:
 
 
 @overload
-async def wait_until(condition: Callable[[], Coroutine[Any, Any, _T]], seconds: float) -> _T: ...
+async def wait_until[T](condition: Callable[[], Coroutine[Any, Any, T]], seconds: float) -> T: ...
 
 
 @overload
-async def wait_until(condition: Callable[[], _T], seconds: float) -> _T: ...
+async def wait_until[T](condition: Callable[[], T], seconds: float) -> T: ...
 
 
 async def wait_until(condition: Callable[[], Any], seconds: float) -> Any:

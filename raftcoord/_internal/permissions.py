@@ -8,8 +8,6 @@ removed, or refused with the command that removes them. Directories that may bel
 ``/tmp``, stay unchanged.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """System calls that differ between Linux, macOS and Windows. On Windows, only the client is supported."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

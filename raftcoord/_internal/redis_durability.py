@@ -1,7 +1,5 @@
 """Decides whether a Redis server can lose acknowledged writes. The participant and the relay share this check."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

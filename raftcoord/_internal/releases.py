@@ -4,8 +4,6 @@ Every hello, and every response to one, names its sender's release under ``RELEA
 refused if that release is below ``OLDEST_RELEASE``. core/releases.py has the rules for cluster versions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

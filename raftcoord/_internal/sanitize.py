@@ -5,8 +5,6 @@ line, so that they cannot forge log lines or control a terminal. ``RateLimitedLo
 programs can cause.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -5,14 +5,9 @@ begun. In 3.12 and 3.13 it can run outside the block when a loop inside it start
 as that of Ctrl-C does, the lock is never released, and every other thread of the program waits for it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
 class Event(threading.Event):
@@ -50,7 +45,7 @@ class Event(threading.Event):
             self._waiters.remove(waiter)
 
 
-def call_with_lock(lock: threading.Lock | threading.RLock, work: Callable[[], _T]) -> _T:
+def call_with_lock[T](lock: threading.Lock | threading.RLock, work: Callable[[], T]) -> T:
     """Run ``work`` while holding ``lock``, and return its result."""
     held: list[bool] = []
     try:

@@ -1,7 +1,5 @@
 """Installs signal handlers, and restores the earlier ones."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterable

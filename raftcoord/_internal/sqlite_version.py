@@ -1,7 +1,5 @@
 """The check of SQLite's version. Python uses the system's library, which is old on some distributions."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from raftcoord.errors import ConfigError

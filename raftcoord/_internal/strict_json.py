@@ -8,8 +8,6 @@ as with 19.90, 1e2 and every float that Python, JavaScript or Go prints.
 may also be an exact amount, and the text does not show which.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable

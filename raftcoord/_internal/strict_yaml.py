@@ -6,8 +6,6 @@ that create objects. Errors show no URL, because it may contain a password.
 ``${NAME}`` in a value stands for the environment variable NAME. ``$${`` stands for ``${``.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

@@ -4,8 +4,6 @@ Unlike ``urlsplit``, it accepts a list of hosts. Each caller applies the rules o
 A caller must not show a ValueError from this module, because it may quote part of a password.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

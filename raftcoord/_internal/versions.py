@@ -3,8 +3,6 @@
 An untested version gets a warning. A missing name is an error, which each integration raises before its first effect.
 """
 
-from __future__ import annotations
-
 import platform
 import re
 from contextlib import suppress
@@ -14,12 +12,12 @@ from typing import Final
 from raftcoord.errors import ConfigError
 
 TESTED: Final = {
-    "Python": ("3.11", "3.16"),
-    "Django": ("4.2", "6.2"),
-    "fastapi": ("0.121", "0.171"),
-    "SQLAlchemy": ("2.0", "2.2"),
-    "psycopg": ("3.1.8", "3.4"),
-    "pymongo": ("4.17", "4.21"),
+    "Python": ("3.15", "3.16"),
+    "Django": ("5.2", "6.2"),
+    "fastapi": ("0.171", "0.172"),
+    "SQLAlchemy": ("2.0.59", "2.2"),
+    "psycopg": ("3.3", "3.4"),
+    "pymongo": ("4.21", "4.22"),
 }
 """The tested range of each package: lower bound (inclusive) and upper bound (exclusive)."""
 _OLDEST: Final = {"asyncmy": "0.3"}

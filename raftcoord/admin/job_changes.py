@@ -4,8 +4,6 @@ Workers run concurrently, so each statement rechecks the row's current state. Ho
 worker still records the result of the running attempt. The functions raise SqlError or ConnectionLost.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 

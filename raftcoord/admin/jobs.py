@@ -4,8 +4,6 @@ This reads the home databases directly and creates no table. Only ``iter_details
 can contain customers' data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial

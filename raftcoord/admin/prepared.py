@@ -4,8 +4,6 @@ The store is opened by the audit's readers. Only plain values are decoded, so no
 only requests that decide nothing. If they are down, the branches are listed without outcomes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Compares the nodes' revocation lists, and sends the merged list to every node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Stored arguments and results as JSON values. No class is imported or instantiated; see values/snapshots.py."""
 
-from __future__ import annotations
-
 import json
 import math
 from datetime import timedelta
@@ -17,7 +15,7 @@ def as_json(stored: str) -> Any:
     """
     try:
         return _to_json_value(msgpack.unpackb(bytes.fromhex(stored)))
-    except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
+    except ValueError, TypeError, AttributeError, OverflowError, RecursionError:
         return {"unreadable": stored}
 
 

@@ -4,8 +4,6 @@ A participant whose hello has ``READS_CLIENT_TAGS`` receives prepares as ``[txid
 Any other receives ``[txid, payload, timeout_ms]``, followed by ``true`` for a call.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

@@ -3,8 +3,6 @@
 Callers use it only if they have no explicit setting. An empty variable counts as unset.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Adds the key, steps, undos and tasks of a transaction to its explanation (explain.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

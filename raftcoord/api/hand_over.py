@@ -1,7 +1,5 @@
 """The response to ``hand_over``, with which a client finishes a submit whose node is isolated."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 

@@ -5,8 +5,6 @@ therefore sends ``finish`` to a node, which forwards the outcome to the database
 also finish the branch, but would leave its rows locked for a few hundred milliseconds.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, NamedTuple
 
 from raftcoord.api import fields

@@ -14,8 +14,6 @@ client/transport/attempts.py does that.
 ``txid_for`` must never change, because a repeat finds the earlier attempts with it.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The requests that bind a submit's key to its time, and that look it up. core/tables/key_times.py has the rules."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, NamedTuple

@@ -9,8 +9,6 @@ the client of changes:
 The name is "" while the node has no leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 core/tables/locks.py defines the terms lease, ticket and flow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any, Final, NamedTuple
 

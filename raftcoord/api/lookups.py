@@ -4,8 +4,6 @@ Keys, steps and tasks are stored only in those databases, for which the nodes ha
 resolver therefore long-polls the nodes for lookups and returns the matching rows. Commits are not involved.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from typing import Annotated, Any, Final, NamedTuple
@@ -122,7 +120,7 @@ def _read_home_rows(value: Any) -> HomeRows:
         return HomeRows(
             {str(name): _RESPONSE_ROWS_FIELD.read(rows) for name, rows in searched.items()}, _read_strings(silent)
         )
-    except (LocalProtocolError, TypeError, ValueError, AttributeError):
+    except LocalProtocolError, TypeError, ValueError, AttributeError:
         raise UnreadableAnswer(value) from None
 
 

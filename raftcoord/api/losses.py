@@ -3,8 +3,6 @@
 participants/history.py has the rule. node/losses.py and participants/loss_reports.py implement the two sides.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, NamedTuple
 
 from raftcoord.api import fields

@@ -4,8 +4,6 @@ Overdue work is reported independently of the process that should perform it. Th
 messages from the databases. A participant reports its own branches, and the nodes take over when it is down.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from typing import Annotated, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The Prometheus metrics for problems and overdue work. Nodes and workers share them, so the same alerts apply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A valid payload can be encoded, and every node and participant can decode it. On
 Payloads from callers are also converted to plain values (values/plain.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from hashlib import blake2b

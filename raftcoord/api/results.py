@@ -1,7 +1,5 @@
 """The results that a submit stores with its COMMIT (core/tables/results.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

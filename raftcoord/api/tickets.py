@@ -1,7 +1,5 @@
 """The two HTTP headers that a caller and a joined service exchange. See "Tickets and receipts" in the reference."""
 
-from __future__ import annotations
-
 import enum
 import hmac
 import re

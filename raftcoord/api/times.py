@@ -1,7 +1,5 @@
 """Time and duration formatting, and a histogram of transaction latencies."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 explain.py combines the traces from all nodes.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ whose outcome comes from the node that requested the vote needs none of these me
 the other side's hello has ``TRACKS_VOTERS``. node/voters.py and participants/own_votes.py implement the two sides.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftcoord.errors import LocalProtocolError

@@ -5,8 +5,6 @@ that it received, and the nodes keep no per-client state. If entries were alread
 shows the gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
@@ -95,7 +93,7 @@ def _read_outcome(value: Any) -> WatchedOutcome:
         ):
             try:
                 return WatchedOutcome(TxId(raw), State(state), tuple(branches), reason, branch, at_ms, term, index)
-            except (ValueError, LocalProtocolError):
+            except ValueError, LocalProtocolError:
                 pass
     raise UnreadableAnswer(value)
 

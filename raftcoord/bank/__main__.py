@@ -5,8 +5,6 @@ SIGTERM and SIGINT end it after the running batch. Exit codes: 0 stopped, 2 wron
 other error.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

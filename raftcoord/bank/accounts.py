@@ -7,8 +7,6 @@ Other programs can read the file at any time, because it is in WAL mode. Only th
 process at a time (file_lock.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import shlex
@@ -20,7 +18,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self
 
 import msgpack
 
@@ -31,8 +29,6 @@ from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, Stora
 from raftcoord.participants import forks
 from raftcoord.participants.clusters import describe_cluster
 from raftcoord.types import TxId, Verdict, is_identity
-
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
@@ -132,7 +128,7 @@ class AccountsFile:
         self._lock.release()
 
     def __del__(self) -> None:
-        """Close the connections if ``close`` was not called, to avoid the ResourceWarning of Python 3.13 and later."""
+        """Close the connections if ``close`` was not called, to avoid a ResourceWarning."""
         if hasattr(self, "_querying"):
             self.close()
 
@@ -233,7 +229,7 @@ class AccountsFile:
                 digest, keys, writes = msgpack.unpackb(record, strict_map_key=True)
                 key = BranchKey(raw) if len(raw) == _KEY_BYTES else TxId(raw)
                 yield key, PreparedBranch(digest, tuple(keys), writes)
-            except (ValueError, TypeError, RaftcoordError):
+            except ValueError, TypeError, RaftcoordError:
                 raise CorruptionError(self._corrupt_branch_message(raw)) from None
 
     def _corrupt_branch_message(self, raw: object) -> str:
@@ -252,7 +248,7 @@ class AccountsFile:
             "reports the branch as damage, acknowledge that, and do not apply it again"
         )
 
-    def _read_value(self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
+    def _read_value[T](self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
         """Return the value that ``sql`` selects for ``key``, or None. Raises CorruptionError if it is not a ``kind``.
 
         ``what`` describes the value, with {} for the key. It is formatted only on error, because this is a hot path.

@@ -5,8 +5,6 @@ itself, which does not interfere with SQLite: flock(2) and SQLite's locks are in
 names (hard links) is refused, because SQLite finds the journal of a crashed process by the file's name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

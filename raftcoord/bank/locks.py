@@ -9,8 +9,6 @@ arrived. One of the two then waits for a younger transaction, and such waits end
 module has no clock; the caller calls ``release`` for a transaction that has waited too long.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Iterable
 

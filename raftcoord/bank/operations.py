@@ -10,8 +10,6 @@
 current ones through a function. Amounts are integers (cents) of 64 bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeGuard
 

@@ -1,7 +1,5 @@
 """Parses the example bank's opening balances."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The example bank's participant. raftcoord/participants/sqlite.py describes its behaviour."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -11,8 +11,6 @@ submitted again through the narrowed window, unless the caller has fixed their t
 A participant that does not even apply the abort counts as down, and its further timeouts do not hold the batch back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -20,7 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from raftcoord.api import fields
 from raftcoord.client.batch_window import BatchWindow, Slot
@@ -54,9 +52,6 @@ class Submitter(Protocol):
 
     @property
     def saga(self) -> Callable[..., Awaitable[Outcome]]: ...
-
-
-_B = TypeVar("_B", bound=asyncio.Future[Any] | Future[Any])
 
 
 class _Gate:
@@ -142,7 +137,9 @@ class BatchSubmitter:
             for future in reversed(begun):  # the end of a running item would let a waiting one start
                 future.cancel()
 
-    def _start_in_order(self, items: Iterable[Any], begin: Callable[[Any], _B], begun: deque[_B]) -> Iterator[_B]:
+    def _start_in_order[B: asyncio.Future[Any] | Future[Any]](
+        self, items: Iterable[Any], begin: Callable[[Any], B], begun: deque[B]
+    ) -> Iterator[B]:
         """Start each item with ``begin``, and yield the futures in input order.
 
         Unconsumed futures stay in ``begun``, so that the caller can cancel them. There are at most ``concurrency``.

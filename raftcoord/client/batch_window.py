@@ -8,8 +8,6 @@ The window starts at one item. It narrows as soon as the queue is too long, but 
 worth of items that have all run at the current size. This module has no I/O and no clock.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

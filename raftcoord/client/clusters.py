@@ -7,15 +7,13 @@ Keys are assigned by rendezvous hashing on the cluster name. The assignment is t
 configuration files, and a new cluster takes over only its own share of the keys.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 from unicodedata import normalize
 
 from raftcoord._internal.signal_safe import call_with_lock
@@ -28,13 +26,11 @@ from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
 if TYPE_CHECKING:
     from raftcoord.config import Config
 
-_C = TypeVar("_C", Client, AsyncClient)
 
-
-class _ClustersBase(Generic[_C]):
+class _ClustersBase[C: (Client, AsyncClient)]:
     """The base class of Clusters and AsyncClusters."""
 
-    _client_class: type[_C]
+    _client_class: type[C]
 
     def __init__(
         self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
@@ -50,10 +46,10 @@ class _ClustersBase(Generic[_C]):
         from raftcoord.config import load_clusters  # it imports PyYAML, which `import raftcoord` must not
 
         self._configs = {config.cluster: config for config in load_clusters(files)}
-        self._make: Callable[[Config], _C] = partial(
+        self._make: Callable[[Config], C] = partial(
             self._client_class.from_config, name=name, grace=grace, prefer=prefer
         )
-        self._clients: dict[str, _C] = {}
+        self._clients: dict[str, C] = {}
         self._lock = threading.Lock()
         self._closed = False
 
@@ -76,7 +72,7 @@ class _ClustersBase(Generic[_C]):
         text = normalize("NFC", key).encode("utf-8", "surrogatepass")
         return max(self._configs, key=lambda name: blake2b(name.encode() + b" " + text, digest_size=16).digest())
 
-    def for_key(self, key: str) -> _C:
+    def for_key(self, key: str) -> C:
         """Return the client for the cluster that ``key`` maps to.
 
         The mapping is deterministic. Adding a cluster moves some keys to the new cluster, but moves none between
@@ -85,12 +81,12 @@ class _ClustersBase(Generic[_C]):
         """
         return self.named(self.name_for(key))
 
-    def named(self, cluster: str) -> _C:
+    def named(self, cluster: str) -> C:
         """Return the client for the named cluster. Raises ConfigError if the name is unknown."""
         client = self._clients.get(cluster)
         return call_with_lock(self._lock, lambda: self._get_or_open_client(cluster)) if client is None else client
 
-    def _get_or_open_client(self, cluster: str) -> _C:
+    def _get_or_open_client(self, cluster: str) -> C:
         if self._closed:
             raise LocalProtocolError("these clients are closed; create new ones")
         if cluster not in self._configs:
@@ -102,10 +98,10 @@ class _ClustersBase(Generic[_C]):
             self._clients[cluster] = self._make(self._configs[cluster])
         return self._clients[cluster]
 
-    def _detach_clients(self) -> list[_C]:
+    def _detach_clients(self) -> list[C]:
         """Mark this object as closed, and return the open clients for the caller to close."""
 
-        def detach() -> list[_C]:
+        def detach() -> list[C]:
             self._closed = True
             clients, self._clients = list(self._clients.values()), {}
             return clients

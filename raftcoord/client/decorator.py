@@ -1,10 +1,8 @@
 """The decorator ``@transactional``, which calls a function through ``client.run``."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Protocol, overload
 from uuid import UUID
 
 from raftcoord._internal.user_code import name_of
@@ -17,9 +15,6 @@ from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.request import make_function_key_options
 
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
-
 
 class Transactional(Protocol):
     """The type of the decorator that runs a function in a transaction.
@@ -29,22 +24,24 @@ class Transactional(Protocol):
     """
 
     @overload
-    def __call__(
-        self, work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
-    ) -> Callable[Concatenate[AsyncClient, _P], Coroutine[Any, Any, _T]]: ...
+    def __call__[**P, T](
+        self, work: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], /
+    ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]: ...
 
     @overload
-    def __call__(self, work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
+    def __call__[**P, T](
+        self, work: Callable[Concatenate[Attempt, P], T], /
+    ) -> Callable[Concatenate[Client, P], T]: ...
 
 
 @overload
-def transactional(
-    work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
-) -> Callable[Concatenate[AsyncClient, _P], Coroutine[Any, Any, _T]]: ...
+def transactional[**P, T](
+    work: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], /
+) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]: ...
 
 
 @overload
-def transactional(work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
+def transactional[**P, T](work: Callable[Concatenate[Attempt, P], T], /) -> Callable[Concatenate[Client, P], T]: ...
 
 
 @overload

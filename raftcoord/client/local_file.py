@@ -1,7 +1,5 @@
 """Reloads the address and TLS settings of ``Client.local`` when its node grows into a multi-node cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -4,8 +4,6 @@ An unmarked lock excludes its own transaction too. A joined function that acquir
 These rules apply to each ticket separately, so the version can be raised while a function holds or awaits locks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, Final, Protocol

@@ -5,8 +5,6 @@ entries before it appends them. If one is invalid, the follower closes the conne
 entries are kept until they are applied, so each one is decoded once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, NoReturn
 

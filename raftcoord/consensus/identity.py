@@ -39,8 +39,6 @@ committed.
 This module has no I/O. The caller stores ``unsaved`` in a synced commit of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ A node processes no message from a peer until both have stored each other's iden
 the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
@@ -68,7 +66,7 @@ class Inbound:
         try:
             async with asyncio.timeout(within_s):
                 return await self._conn.request(ALIVE, []) is True
-        except (TimeoutError, RaftcoordError):
+        except TimeoutError, RaftcoordError:
             return False
 
     def disconnect(self, why: str) -> None:

@@ -8,8 +8,6 @@ Each proposal completes exactly once, with its results or with an error at its d
 Unavailable if the proposal was never sent to a leader, and NotKnown if it may have been.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

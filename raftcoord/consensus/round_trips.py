@@ -4,8 +4,6 @@ Pings are frequent on a new connection or after a slow response, and otherwise a
 minimum of the recent samples, because a busy process or a lost packet can only add delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -10,8 +10,6 @@ it restarts. Wire names, limits and log messages call a snapshot a copy.
     copy_end    []                                       answered after the installation
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

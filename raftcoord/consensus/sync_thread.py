@@ -1,7 +1,5 @@
 """The thread that writes the journal and node.db, so that the event loop does not wait for the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -15,8 +15,6 @@ RemoteProtocolError for anything else, so the code that handles a message can re
 The group handles ``propose``, and its engine handles the others.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NoReturn
 
 from raftcoord.consensus.engine import NUMBER_MAX, Message

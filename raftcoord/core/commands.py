@@ -14,8 +14,6 @@ an entry that another one applied, their ledgers would diverge (hazard H9). Ever
 propose a batch again when it does not know whether the first attempt was committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, NoReturn
 

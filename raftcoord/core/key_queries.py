@@ -1,7 +1,5 @@
 """Queries that bind a submit's key to its time (tables/key_times.py). See outcome_queries.py for the form."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

@@ -5,12 +5,10 @@
 defines its commands, its stored form, and its part of a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import MethodType
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.cluster_id import ClusterIdTable
@@ -31,8 +29,6 @@ from raftcoord.core.tables.ticket_keys import SetTicketKeys
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import broken
 from raftcoord.types import State, TxId
-
-T = TypeVar("T", bound=Table)
 
 TABLES: Final[tuple[type[Table], ...]] = (
     Decisions,
@@ -82,7 +78,7 @@ class Ledger:
         self.damages: Callable[[], Iterator[Damage]] = damages.all
         self.damage: Callable[[TxId, str], Damage | None] = damages.damage
 
-    def __getitem__(self, table: type[T]) -> T:
+    def __getitem__[T: Table](self, table: type[T]) -> T:
         """Return the instance of the given table class."""
         return cast("T", self._tables[table])
 

@@ -9,8 +9,6 @@ A loss is damage with the code LOSS_CODE, one record for each transaction that i
 The functions that return a Query are run like those in outcome_queries.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final

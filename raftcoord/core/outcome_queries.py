@@ -19,10 +19,8 @@ decision is not an ABORT. Read ``applied.ledger`` again after each yield, becaus
 snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Generator
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, infer_cause, presumed_abort_reason
@@ -97,8 +95,7 @@ class Propose(NamedTuple):
     command: Command
 
 
-_T = TypeVar("_T")
-Query = Generator[ReadBarrier | Propose, Any, _T]
+type Query[T] = Generator[ReadBarrier | Propose, Any, T]
 
 # -- building statuses --------------------------------------------------------------------------------------------
 

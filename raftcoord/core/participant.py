@@ -36,8 +36,6 @@ Theory of operation. The less obvious rules have these reasons:
 For the retention a tombstone refuses prepare and commit, and acknowledges abort. After that EXPIRED does the same.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ Each node sends its release in its hello:
                                                  applied the log; 0: it belongs to no cluster yet
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 

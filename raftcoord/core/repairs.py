@@ -15,8 +15,6 @@ acknowledgement, and releases the locks that the transaction holds for it. In a 
 The functions that return a Query are run like those in outcome_queries.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final

@@ -3,8 +3,6 @@
 ``Dialect.has_no_writes`` cannot do that, because raftcoord has already written the marker and perhaps a key.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.databases.dialect import Dialect

@@ -4,8 +4,6 @@ Each kind of database lists its own settings. A prepare tests them in its own ro
 test fails. participants/durability.py applies the same list to votes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import unquote

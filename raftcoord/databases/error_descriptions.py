@@ -4,17 +4,13 @@ The ledger stores reasons, and every observer can read them. A server's message 
 has nothing but names. Otherwise the description has the code, and the names that the driver reports separately.
 """
 
-from __future__ import annotations
-
 import os
 import re
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from raftcoord._internal.sanitize import scrub_error
 from raftcoord.databases.programs import SqlError
 from raftcoord.errors import RaftcoordError
-
-_E = TypeVar("_E", bound=Exception)
 
 _CAUSES_MAX: Final = 5
 """How many wrappers of ORMs are searched for the driver's error."""
@@ -76,7 +72,7 @@ def _is_without_values(code: str) -> bool:
     )
 
 
-def mark_quoted(error: _E, quoted: str) -> _E:
+def mark_quoted[E: Exception](error: E, quoted: str) -> E:
     """Return ``error``, and record that its message quotes the user's data in the part ``quoted``."""
     vars(error)["quoted"] = quoted
     return error

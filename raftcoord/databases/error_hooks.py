@@ -4,8 +4,6 @@ Each public function is a context manager. ``on_error`` receives the driver's ex
 ``on_start`` is called before a statement is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache

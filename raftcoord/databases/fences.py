@@ -14,8 +14,6 @@ schema ``raftcoord``, so that all programs use the same one, whatever their sear
 already has the table, that one is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -8,8 +8,6 @@ every name that ``make`` would not have written. Such a branch belongs to anothe
 not touch it.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftcoord._internal import no_nodes

@@ -4,8 +4,6 @@ raftcoord tries the hosts itself, so that a host that has failed comes last. lib
 time, and wait for the whole connect timeout if that one hangs.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Final, NamedTuple
 

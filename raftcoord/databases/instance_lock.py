@@ -10,8 +10,6 @@ Where those are not enough, each transaction also writes the *lock row*, so that
 missed another's commit. That row is in raftcoord_branches, under a name that no participant can have.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The ``isolation_level`` argument of the entry points."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.errors import LocalProtocolError

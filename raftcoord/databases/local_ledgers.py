@@ -8,8 +8,6 @@ of one database do not share a ledger, which causes a warning. Each running prog
 the second kind, which refuses locks to the programs of other local nodes. No row decides an outcome.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, NamedTuple
 

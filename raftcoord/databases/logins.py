@@ -4,8 +4,6 @@ A function's result is used for one connection. The rest of raftcoord keeps the 
 reaches no file or child process.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import threading

@@ -14,11 +14,9 @@ synchronous and asynchronous drivers, the client and the resolver.
   be executed.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftcoord.databases.gid import Gid
 from raftcoord.errors import AbortCause, RaftcoordError
@@ -87,14 +85,13 @@ class Result(NamedTuple):
     """The number of rows found or written, or -1 if not known."""
 
 
-_T = TypeVar("_T")
-SqlProgram = Generator[Statement, Result, _T]
-"""A SQL protocol: a generator that yields statements, receives their results and returns ``_T``."""
+type SqlProgram[T] = Generator[Statement, Result, T]
+"""A SQL protocol: a generator that yields statements, receives their results and returns ``T``."""
 
 
-def run(
-    program: SqlProgram[_T], execute: Callable[[Statement], Result], answer_to_first: Callable[[], Result] | None = None
-) -> _T:
+def run[T](
+    program: SqlProgram[T], execute: Callable[[Statement], Result], answer_to_first: Callable[[], Result] | None = None
+) -> T:
     """Run ``program``, passing each statement that it yields to ``execute``, and return its result.
 
     If the protocol has already yielded its first statement, ``answer_to_first`` must return that statement's result.
@@ -111,7 +108,7 @@ def run(
             try:
                 statement = program.send(result) if failed is None else program.throw(failed)
             except StopIteration as ended:  # keep the try block narrow: a driver may also raise StopIteration
-                returned: _T = ended.value
+                returned: T = ended.value
                 return returned
             result = failed = None
             try:
@@ -123,7 +120,7 @@ def run(
         program.close()
 
 
-async def run_async(program: SqlProgram[_T], execute: Callable[[Statement], Awaitable[Result]]) -> _T:
+async def run_async[T](program: SqlProgram[T], execute: Callable[[Statement], Awaitable[Result]]) -> T:
     """Run ``program``, awaiting ``execute`` for each statement that it yields, and return its result."""
     result: Any = None
     failed: SqlError | ConnectionLost | None = None
@@ -132,7 +129,7 @@ async def run_async(program: SqlProgram[_T], execute: Callable[[Statement], Awai
             try:
                 statement = program.send(result) if failed is None else program.throw(failed)
             except StopIteration as ended:
-                returned: _T = ended.value
+                returned: T = ended.value
                 return returned
             result = failed = None
             try:

@@ -1,7 +1,5 @@
 """The supported kinds of databases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ password. Variables in a URL are only replaced before connecting: nodes and clie
 not need the credentials.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ derived from the columns that exist: a table for it would need new grants, and c
 crash.
 """
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Collection, Iterable, Mapping

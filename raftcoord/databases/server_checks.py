@@ -1,7 +1,5 @@
 """The doctor's additional checks for databases that have a server, whose sessions can outlive their clients."""
 
-from __future__ import annotations
-
 import abc
 from typing import Final, NamedTuple
 

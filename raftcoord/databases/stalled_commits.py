@@ -4,8 +4,6 @@ The server keeps the session of a waiting commit, even after the program has giv
 program then reconnected and wrote again, it would leave another session behind at each time limit.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -5,8 +5,6 @@ connection. So the socket is shut down beneath the driver, which then reports th
 setting and no round trip.
 """
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import math

@@ -3,8 +3,6 @@
 Error messages never show a URL, because it may contain a password.
 """
 
-from __future__ import annotations
-
 import abc
 import os
 from dataclasses import dataclass, field

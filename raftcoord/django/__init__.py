@@ -12,8 +12,6 @@
 The resources come from DATABASES. Without a RAFTCOORD setting, the app starts a node on this machine.
 """
 
-from __future__ import annotations
-
 from raftcoord.django.current import CurrentTransaction, tx
 from raftcoord.django.decorator import atomic
 from raftcoord.django.runtime import client

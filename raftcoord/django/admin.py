@@ -1,7 +1,5 @@
 """A page for undos and tasks in Django's admin. To show it, call ``admin.site.register(Job, JobAdmin)``."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import AbstractContextManager
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The AppConfig, which registers raftcoord's signal handlers, system checks, job contexts and web server hooks."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ cachalot invalidates at the end of Django's atomic block, which is the prepare. 
 old rows again. Only cachalot's public signal and function are used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

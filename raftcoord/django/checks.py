@@ -1,7 +1,5 @@
 """The system checks, which ``manage.py check``, ``runserver`` and ``migrate`` run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Any, Final

@@ -4,8 +4,6 @@ Any release of these packages may change such a name. The checks at the end of t
 any transaction. They include the undocumented attributes without an underscore that the other modules use.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import sys

@@ -5,13 +5,11 @@ No worker retries an undo that fails, and earlier steps wait for it only with ``
 A task becomes an ``on_commit`` hook, so ``captureOnCommitCallbacks`` can run it. Keys last until the end of the test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from django.db import connections, transaction
 
@@ -44,8 +42,6 @@ from raftcoord.types import Payload, TxId, validate_branch
 if TYPE_CHECKING:
     from raftcoord.client.locks import Lock
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
@@ -281,7 +277,7 @@ class Rehearsal:
             )
         return user_code.call(STUBS[participant], payload)
 
-    def http(self, service: str, send: Callable[..., _T], /, *args: Any, **options: Any) -> _T:
+    def http[T](self, service: str, send: Callable[..., T], /, *args: Any, **options: Any) -> T:
         """Emulate ``Transaction.http`` by sending the request with a dummy ticket.
 
         The service must be mocked. A real service refuses the ticket, because it is not signed with a node's key.
@@ -300,9 +296,9 @@ class Rehearsal:
             error.add_note("In a TestCase, mock the service with raftcoord.testing.receipt")
             raise
         self._services[service] = _Row(self._branches, self.operations.current())
-        return cast("_T", response)
+        return cast("T", response)
 
-    def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def step[**P, T](self, step: Step[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """See Transaction.step."""
         check_before_step(self, self._branches, self._depths)
         self.operations.note_work()
@@ -310,7 +306,7 @@ class Rehearsal:
         self.operations.check()
         if failure := self._rollback_only.failure():
             raise failure.error
-        return cast("_T", self._steps.run(call))
+        return cast("T", self._steps.run(call))
 
     @property
     def would_keep_steps(self) -> bool:
@@ -321,7 +317,7 @@ class Rehearsal:
         """See Transaction.aborted."""
         return Aborted(self._own_txid, reason, branch)
 
-    def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
+    def after_commit[**P](self, task: Task[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See Transaction.after_commit."""
         self.operations.check()
         self.operations.note_work()

@@ -1,7 +1,5 @@
 """Renders a TemplateResponse before the commit. Django renders it after the view, which is too late to store it."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ They do not run again. So the failed attempt's changes to their objects are reve
 something that they may have checked or set has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Django has no signal for either, and scripts and tests import wsgi.py too. So th
 servers. In the others, ``start_worker`` or the first request starts the worker. An exit hook stops it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

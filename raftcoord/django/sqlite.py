@@ -4,8 +4,6 @@ Django uses its own cursor class to translate %s into ?. The Recorder does not a
 is done here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -55,7 +53,8 @@ class RecordedCursor:
         return self
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._cursor)
+        rows: Iterator[Any] = iter(self._cursor)
+        return rows
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)

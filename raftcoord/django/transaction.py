@@ -1,11 +1,9 @@
 """The Transaction subclass that keeps steps and participant calls consistent with Django's savepoints."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from django.db import connections, transaction
 
@@ -21,9 +19,6 @@ from raftcoord.types import Payload
 
 if TYPE_CHECKING:
     from raftcoord.django.rehearsal import Rehearsal
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 class BlockTransaction(Transaction):
@@ -52,14 +47,14 @@ class BlockTransaction(Transaction):
         self.calls.before_call(self)
         return super().call(participant, payload, timeout)
 
-    def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def step[**P, T](self, step: Step[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """See Transaction.step."""
         branches = {held.wrapper.alias: held.branch for held in self._held}
         check_before_step(self, branches, dict.fromkeys(branches, 1))
         with convert_errors(self._held):
             return super().step(step, *args, **kwargs)
 
-    def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
+    def after_commit[**P](self, task: Task[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See Transaction.after_commit."""
         with convert_errors(self._held):
             super().after_commit(task, *args, **kwargs)

@@ -4,8 +4,6 @@ The tasks cannot wait inside the request: its dependencies would keep their conn
 return the response that the commit depends on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable

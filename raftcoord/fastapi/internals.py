@@ -1,7 +1,5 @@
 """Every use of private or undocumented names of FastAPI and Starlette. Check this file for each of their releases."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable, Iterator

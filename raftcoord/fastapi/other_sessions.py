@@ -3,8 +3,6 @@
 They would be lost, or commit separately after the response, so the request fails instead of reporting success.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import ExitStack

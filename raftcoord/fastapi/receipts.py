@@ -1,7 +1,5 @@
 """Reads the ticket of a request, and adds the receipt to its final response."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Final
 

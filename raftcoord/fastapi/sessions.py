@@ -1,7 +1,5 @@
 """Finds the session that an endpoint shares with its dependencies."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -155,7 +153,7 @@ def _is_session_parameter(parameter: inspect.Parameter) -> bool:
 def _session_dependencies(function: Callable[..., Any]) -> Iterator[params.Depends]:
     try:
         parameters = read_signature(function).parameters.values()
-    except (TypeError, ValueError):  # it has no signature
+    except TypeError, ValueError:  # it has no signature
         return
     for parameter in parameters:
         if (found := _find_depends_marker(parameter)) is None:

@@ -3,8 +3,6 @@
 Only a request starts the worker, so commands, shells and a preloading server's master run no jobs.
 """
 
-from __future__ import annotations
-
 import concurrent.futures.thread  # noqa: F401 - its exit hook must be registered before ours, to run after it
 import logging
 import math

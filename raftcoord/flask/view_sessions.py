@@ -4,8 +4,6 @@ Flask-SQLAlchemy creates another ``db.session`` after ``remove()``, and in each 
 would commit without the view's key, and its steps would not commit with the view's rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar

@@ -25,12 +25,10 @@ program is killed between the decision and their tpc_finish, their work is lost.
 have aborted, while the branches may be committed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import transaction
 from transaction.interfaces import IRetryDataManager, ISavepointDataManager
@@ -53,7 +51,6 @@ if TYPE_CHECKING:
 
 __all__ = ["SORT_KEY", "DataManager", "join"]
 
-_T = TypeVar("_T")
 SORT_KEY: Final = "~~raftcoord"
 """A key that sorts after all other keys, including those that begin with one ~."""
 _ONE_PHASE_SORT_PREFIX: Final = "~"
@@ -125,7 +122,7 @@ class DataManager:
         """See Transaction.txid."""
         return self._transaction.txid
 
-    def enlist(self, connection: _T, branch: str) -> _T:
+    def enlist[T](self, connection: T, branch: str) -> T:
         """Start ``branch`` on ``connection``, and return the connection to use. See Transaction.enlist."""
         given = self._transaction.enlist(connection, branch)
         self._connections.append(given)

@@ -14,8 +14,6 @@ would be split, and a COMMIT would go to a state that never prepared it.
 When a binding is replaced, each node closes the sessions of the old state as soon as it applies the change.
 """
 
-from __future__ import annotations
-
 import logging
 from datetime import UTC, datetime
 from itertools import islice

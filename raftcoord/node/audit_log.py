@@ -1,7 +1,5 @@
 """The text that the audit log (core/tables/audit_log.py) records for each operator request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

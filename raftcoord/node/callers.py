@@ -3,8 +3,6 @@
 The table of operations (api/operations.py) defines which role may use which operation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from enum import Enum, auto

@@ -11,8 +11,6 @@ If an acknowledgement is lost here, the ledger still has the decision as open, s
 acknowledged once more.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.core.tables.commits import RecordCommit

@@ -7,8 +7,6 @@ malformed request, or a time in which commits are paused. ``Client`` gives every
 requests that arrive with one, go through ``decide``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import repeat
@@ -128,7 +126,7 @@ class DecideHandler:
 
         try:
             self._replica.propose_batch(commands, self._loop.time() + timeout_ms / 1000, on_result)
-        except (Overloaded, Unavailable):
+        except Overloaded, Unavailable:
             return False
         return True
 
@@ -259,7 +257,7 @@ def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[
         if not limits.TIMEOUT_MS_MIN <= shortest <= longest <= limits.TIMEOUT_MS_MAX:
             return None
         branches = list(map(fields.BRANCHES.read, names)) if any(names) else repeat(())
-    except (TypeError, ValueError, LocalProtocolError):
+    except TypeError, ValueError, LocalProtocolError:
         return None
     txids = decode_txids(raw)
     if txids is None or longest - shortest > longest * _TIMEOUT_SPREAD_MAX:

@@ -17,8 +17,6 @@ Nothing here needs to survive a restart. The decision stays open in the ledger, 
 (recovery.py).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

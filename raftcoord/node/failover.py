@@ -8,8 +8,6 @@ The rules depend on how the earlier attempts ended:
   unknown and the branch gets an abort.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

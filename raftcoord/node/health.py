@@ -3,8 +3,6 @@
 A container that runs another command is healthy, unless RAFTCOORD_LIVEZ names a URL that fails.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

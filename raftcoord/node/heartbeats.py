@@ -5,8 +5,6 @@ replicated, because they only delay a request for the outcome. Without them the 
 always safe.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 Their age is measured from the horizon, so one wrong clock cannot expire a key (retention.py).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

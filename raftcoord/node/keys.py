@@ -1,7 +1,5 @@
 """The handlers of the requests in api/keys.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord._internal.env import Env

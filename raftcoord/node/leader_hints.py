@@ -6,8 +6,6 @@ clients spread their requests over all nodes.
 Clients that subscribe in their hello get every change within ``load_ms``. Requests cost nothing extra.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

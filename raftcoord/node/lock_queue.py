@@ -8,8 +8,6 @@ A lock is reported as held only after a majority has confirmed the request or a 
 enough, because a grant can expire, and a repeated request can then queue again under the same number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 A lock is reported as held only after that is committed. It is never taken from a transaction that could still commit.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any, Final

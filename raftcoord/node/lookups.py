@@ -1,7 +1,5 @@
 """Relays look-ups to the home databases' resolvers and returns their rows (api/lookups.py). Nothing is stored."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial

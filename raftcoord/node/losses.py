@@ -1,7 +1,5 @@
 """The node's part in detecting stores that have lost commits. api/losses.py has the messages."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord._internal.env import Env

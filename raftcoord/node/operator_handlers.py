@@ -1,7 +1,5 @@
 """The handlers of operator commands: repairs, membership, the cluster version and the participants' names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import islice

@@ -1,7 +1,5 @@
 """Checks of the machine before a node starts. They report faults that would otherwise appear much later."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_address
 from typing import Final

@@ -9,8 +9,6 @@ instead, as if the transaction were still running. It then fetches the outcome, 
 for HTTP callers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

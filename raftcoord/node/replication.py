@@ -4,8 +4,6 @@
 of events. The node's modules call the object ``replica``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -192,7 +190,7 @@ def try_propose(
     """
     try:
         replica.propose(command, deadline, done)
-    except (Overloaded, Unavailable):
+    except Overloaded, Unavailable:
         return False
     return True
 

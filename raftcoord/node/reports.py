@@ -1,7 +1,5 @@
 """The latest reports of resolvers and participants, in memory. api/problems.py evaluates them."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator

@@ -17,8 +17,6 @@ After a recovery, the horizon does not move until one retention has passed. Duri
 outcomes that were lost (core/tables/lost_range.py).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

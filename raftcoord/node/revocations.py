@@ -1,7 +1,5 @@
 """Handles the requests of ``raftcoord certs revoke``. They concern only this node, so they need no quorum."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

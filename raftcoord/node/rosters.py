@@ -1,7 +1,5 @@
 """Sends the roster (api/roster.py) to the clients and participants that have subscribed to it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.api.roster import ROSTER

@@ -1,7 +1,5 @@
 """Records each step of a saga in the ledger before it runs (core/tables/sagas.py)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

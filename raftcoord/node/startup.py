@@ -1,7 +1,5 @@
 """Imports a node's modules quickly, in a process that runs only that node."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ A node reads the keys only after a read barrier. A ledger that is behind may lac
 expired long ago. If the barrier takes too long, the node responds with the keys from its previous read.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Iterable

@@ -12,8 +12,6 @@ steps at a time. If the disk cannot keep up, steps are dropped and the gap is re
 No decision depends on any of this, or waits for it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial

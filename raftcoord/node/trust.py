@@ -3,8 +3,6 @@
 With TLS, every caller must prove its identity. The table of operations defines what each role may do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final

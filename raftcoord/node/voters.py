@@ -5,8 +5,6 @@ restart, asks the connected instances (api/voters.py). Nothing is stored: a vote
 branches anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ A log entry contains proposals. Those that became outcomes are the ledger's deci
 receives all outcomes after its index, in order. If some were compacted, the response gives its starting index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple

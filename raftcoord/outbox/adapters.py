@@ -1,7 +1,5 @@
 """Selects the adapter for a target URL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftcoord.config import Config

@@ -3,8 +3,6 @@
 A framework executes the statements itself, so that it begins its transaction and raises its own errors.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,6 @@ A message can arrive again, for example after a crash of its sender. ``is_new`` 
 does the work, so the id is there if and only if the work was done.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

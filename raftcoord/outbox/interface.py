@@ -1,7 +1,5 @@
 """The interface between the relay and its targets."""
 
-from __future__ import annotations
-
 import abc
 import inspect
 from collections.abc import Awaitable, Sequence

@@ -1,7 +1,5 @@
 """The last error of each topic's relay. It is stored next to the outbox, so that other processes can report it."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

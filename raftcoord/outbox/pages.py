@@ -8,8 +8,6 @@ must not examine them again for every page:
 - If a read is slow anyway, the same read is repeated only after a pause.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ A job has the messages of one key or, for a broker, of many keys. It sends them 
 key. So a message is sent only after the previous one of its key was accepted.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
@@ -172,6 +170,6 @@ def _retry_delay_s(error: NotDelivered) -> float:
     """Return the requested retry delay, or 0 if it is not a number. Adapters may pass a raw Retry-After or None."""
     try:
         pause_s = float(error.pause_s)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return 0.0
     return pause_s if math.isfinite(pause_s) else 0.0

@@ -1,7 +1,5 @@
 """The ``raftcoord outbox`` commands, which run a resource's relays, create its tables and list its messages."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping

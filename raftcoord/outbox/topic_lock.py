@@ -4,8 +4,6 @@ If the holder's machine vanishes, nothing closes its connection. So the server e
 ``lock_idle_s`` without a statement. The holder sends only for half of that time after its last successful check.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from typing import Self

@@ -1,7 +1,5 @@
 """Detects topics whose messages no relay sends."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

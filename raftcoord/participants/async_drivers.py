@@ -4,8 +4,6 @@ Each class passes the statements to the driver's asynchronous session, and waits
 for a participant's connection, such as its time limits, from the synchronous sessions of its database.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress

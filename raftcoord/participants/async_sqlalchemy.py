@@ -4,8 +4,6 @@ The participant's threads stay synchronous. Each statement and each of the user'
 while its thread waits. In a web server this is the server's loop, to which the application's other clients belong.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Coroutine
@@ -13,7 +11,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from sqlalchemy import event
 from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
@@ -36,7 +34,6 @@ from raftcoord.participants.sqlalchemy import _SqlAlchemyConnection, translate_e
 
 _LOOP_STOPPED: Final = "the event loop that called serve_in_thread is not running"
 
-_T = TypeVar("_T")
 _ended: Final[ContextVar[object]] = ContextVar("raftcoord_ended", default=None)
 """The checkout whose function has ended. That function's tasks have copied the context earlier, so they lack it."""
 
@@ -143,9 +140,9 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
     def _record_invalidation(self, driver: object, record: object, error: BaseException | None) -> None:
         self._is_interrupted |= isinstance(error, asyncio.CancelledError | TimeoutError)
 
-    def _wait(
-        self, work: Callable[[], Coroutine[Any, Any, _T]], wait: Callable[[LoopCall[_T]], object] = LoopCall.wait
-    ) -> _T:
+    def _wait[T](
+        self, work: Callable[[], Coroutine[Any, Any, T]], wait: Callable[[LoopCall[T]], object] = LoopCall.wait
+    ) -> T:
         """Run ``work`` in the loop, and return its result. Raises ConnectionLost if the loop stops or cancels it."""
         if self._loop.is_running():
             running = LoopCall(self._loop, work, self._context)
@@ -165,7 +162,7 @@ class AsyncSqlAlchemyConnection(_SqlAlchemyConnection):
             with suppress(sqlite3.ProgrammingError):  # it is closed
                 driver.interrupt()
 
-    def _run(self, work: Callable[[], _T]) -> _T:
+    def _run[T](self, work: Callable[[], T]) -> T:
         if asyncio._get_running_loop() is self._loop:  # an outer call has entered the loop
             return work()
         return self._wait(lambda: self._runner.run_sync(lambda _: work()))

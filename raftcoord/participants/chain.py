@@ -5,8 +5,6 @@ transactions. None of the user's code runs for the next request until that COMMI
 validated payload, so a prepare is not chained if its payload's class has validators (passive_payloads.py).
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The SQLAlchemy connection of one request. It detects when a function would lose a write without an error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context

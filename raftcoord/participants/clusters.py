@@ -11,8 +11,6 @@ clusters.
 All parts share the state's identity, and each cluster binds the participant's name to that identity.
 """
 
-from __future__ import annotations
-
 import abc
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

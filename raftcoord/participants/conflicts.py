@@ -11,8 +11,6 @@ that the function has set, and a deadlock in PostgreSQL, which ends only a savep
 A function whose COMMIT or ROLLBACK was refused fails, even if it has caught the refusal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -16,8 +16,6 @@ The tests need pytest's ``tmp_path`` fixture, but this module does not import py
 ``unittest.SkipTest``.
 """
 
-from __future__ import annotations
-
 import time
 import unittest
 from collections.abc import Iterator

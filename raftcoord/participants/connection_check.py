@@ -14,8 +14,6 @@ Behind a pooler, the database can change without a new connection. Each request 
 continues on a new connection if that fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final

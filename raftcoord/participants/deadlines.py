@@ -4,8 +4,6 @@ A cancelled call has failed, whatever the function returns or raises afterwards.
 its thread continues without it. The caller must then close the function's connection or session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator

@@ -4,8 +4,6 @@ Each thread has its own connection, so ``asyncio.to_thread`` and the asynchronou
 one. A statement that bypasses Django's cursors is not stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass

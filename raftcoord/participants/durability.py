@@ -4,8 +4,6 @@ A setting can change without closing a connection. So the settings are read on e
 that begins at least INTERVAL_S after the last check. An idle participant sends no query.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

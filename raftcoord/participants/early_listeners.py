@@ -9,8 +9,6 @@ stand-ins for the connection, which record their statements and send nothing: wi
 current ones. The function is refused unless that shows that the change does not affect them.
 """
 
-from __future__ import annotations
-
 import decimal
 import inspect
 import sys

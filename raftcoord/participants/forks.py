@@ -7,8 +7,6 @@ An idle participant therefore closes its connections before a fork, and reconnec
 a busy one, because the user's function may be waiting for the child. That child refuses to use the file.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

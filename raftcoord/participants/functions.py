@@ -1,7 +1,5 @@
 """Inspects the signatures of a participant's user-defined functions."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 from functools import lru_cache

@@ -5,8 +5,6 @@ The roles of its visitors lose their privileges on new tables. Any other role on
 cannot distinguish a gateway's role from that of another instance or a backup.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Final

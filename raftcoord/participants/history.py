@@ -17,8 +17,6 @@ An outcome whose branch is lost gets the error BranchLost instead. The nodes rec
 operator has replaced the store since the decision.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import OrderedDict

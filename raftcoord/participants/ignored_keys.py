@@ -5,8 +5,6 @@ continues with another value. So the functions here only record the key. Its rec
 the value that contains it, or chooses another member of a union.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -113,7 +111,7 @@ def _has_path(sent: Any, path: Path) -> bool:
     try:
         for key in path:
             sent = sent[key]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return False
     return True
 

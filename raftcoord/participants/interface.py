@@ -39,8 +39,6 @@ Obligations
 ``raftcoord.core.participant.TABLE`` lists the state transitions for obligations 4, 5, 6 and 8.
 """
 
-from __future__ import annotations
-
 import abc
 import inspect
 import logging

@@ -3,8 +3,6 @@
 The description becomes the abort's reason, which the ledger stores and observers can read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Connects a participant's ``StoreHistory`` with the nodes. api/losses.py has the messages."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads and copies the core schemas of pydantic models. The user's classes are not changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Distinguishes temporary outages of a participant's store from permanent errors."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from typing import Final

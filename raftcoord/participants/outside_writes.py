@@ -4,8 +4,6 @@ A statement that bypasses SQLAlchemy, as on a ``raw_connection()``, is stopped o
 connection out.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

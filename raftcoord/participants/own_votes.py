@@ -3,8 +3,6 @@
 The caller passes in all times, as seconds on the event loop's clock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

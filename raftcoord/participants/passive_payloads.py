@@ -4,8 +4,6 @@ Nobody can observe when such a payload is validated, so that can happen before t
 (chain.py). Anything that is not known to be harmless counts as the user's code.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import types
 import typing

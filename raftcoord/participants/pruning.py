@@ -1,7 +1,5 @@
 """The rule for which finished branches a participant may delete."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

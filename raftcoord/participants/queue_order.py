@@ -11,8 +11,6 @@ Requests wait in the worker (worker.py), in a participant that runs one function
 (dispatch.py). The nodes name each prepare's client with a tag (api/client_tags.py).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final

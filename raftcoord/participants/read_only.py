@@ -5,8 +5,6 @@ connections is read-only while the function uses it. A context variable identifi
 application's other requests send no additional statement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from contextvars import ContextVar

@@ -10,8 +10,6 @@ The parent therefore closes such an object as soon as the reloader starts.
 Other programs make no offer, because their children may end at any time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -5,8 +5,6 @@ publication can feed change capture, which needs no tables. Tables without trans
 participant's class declares them. durability.py refuses votes while the server's settings can lose commits.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from typing import Final

@@ -4,8 +4,6 @@ Each call runs in a new scope, whose session uses the branch's connection. Durin
 same factory is refused, because its writes would stay after a no vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar, Token

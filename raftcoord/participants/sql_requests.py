@@ -9,8 +9,6 @@ Unless the class declares that it locks its rows, the transaction first takes th
 (databases/instance_lock.py).
 """
 
-from __future__ import annotations
-
 import abc
 import logging
 import math

@@ -5,8 +5,6 @@ invalid at every level. Values are not coerced: "7" is not accepted for 7. Only 
 as Decimal, are parsed from their form in values/plain.py. A class with an unsupported field type is refused.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import types

@@ -6,8 +6,6 @@ to be reported; otherwise it records them (ignored_keys.py). msgspec has no such
 with the declared types.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -5,8 +5,6 @@ The ledger stores the reason, so raftcoord puts no value of the payload into it.
 Below cluster version 6, the ledger stores only the reason; see _internal/abort_reasons.py before you reword one.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -9,8 +9,6 @@ Manual edits to cluster.yaml are preserved. Programs only add their resources, a
 node.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ They use the Python interpreter of this process. A server that embeds Python, su
 interpreter itself. Its processes use the interpreter of the same installation, and get the server's module path.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

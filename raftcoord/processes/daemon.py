@@ -5,8 +5,6 @@ holds one end of a pipe, and its children inherit the other. When the parent end
 child reads the end of the file. A child that is stopped by SIGSTOP exits as soon as it continues.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math
@@ -18,13 +16,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from raftcoord._internal import logs, permissions, signals
 from raftcoord._internal.sanitize import sanitize
 
 _log: Final = logging.getLogger("raftcoord.daemon")
-_T = TypeVar("_T")
 
 PARENT_VARIABLE: Final = "RAFTCOORD_LIFELINE"
 """The environment variable that holds the file descriptor of the pipe from the parent process."""
@@ -123,9 +120,9 @@ def run_in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Eve
         raise failed[0]
 
 
-def retry_until_success(
-    what: str, attempt: Callable[[], _T], outage: Callable[[Exception], str], stop: threading.Event | None = None
-) -> _T | None:
+def retry_until_success[T](
+    what: str, attempt: Callable[[], T], outage: Callable[[Exception], str], stop: threading.Event | None = None
+) -> T | None:
     """Call ``attempt`` every second until it succeeds, and return its result.
 
     ``outage`` classifies each exception. It returns a message to log for a temporary error, or "" to have the exception

@@ -1,7 +1,5 @@
 """Checks the ``Client.local`` directory, which a deployment may move, link, copy or mount read-only."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

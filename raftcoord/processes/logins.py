@@ -1,7 +1,5 @@
 """Tests a program's database credentials before they replace those of the shared resolver."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable
@@ -22,7 +20,7 @@ def can_log_in(resource: ResourceConfig) -> bool:
         database = resource.database()
         if database.place.has_login and database.synchronous_driver() is not None:
             drivers.connect_as_written(resource.url()).close()  # the resolver process has no login function
-    except (ConfigError, ConnectionLost, SqlError):
+    except ConfigError, ConnectionLost, SqlError:
         return False
     return True
 

@@ -4,8 +4,6 @@ A node that reads its stored data can take minutes, and logs a line for each sec
 structure of a file in one call without any report, so CPU time and disk reads count as progress as well.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import resource

@@ -4,8 +4,6 @@ Transactions that one database commits in one phase do not depend on the ledger,
 Two nodes would both grant the same lock, so only the programs of one node can use locks at a time.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

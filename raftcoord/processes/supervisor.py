@@ -11,8 +11,6 @@ A second thread does the work that waits for databases. It gives the program's c
 start to work, and looks for other local nodes.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

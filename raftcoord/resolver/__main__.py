@@ -5,8 +5,6 @@ SIGTERM or SIGINT. If it cannot start, it prints one sentence on stderr. Exit co
 arguments or cluster.yaml, 1 any other failure.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

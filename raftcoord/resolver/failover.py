@@ -4,8 +4,6 @@ The resolver moves only to a primary with a later timeline. That another host ha
 may have one that the failover has lost, and finishing it there would hide the damage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable

@@ -4,12 +4,10 @@ A caller can send ``finish`` to any node, so there is a thread for each. The thr
 connected to a database that joins. They use the sweep's connection, and so follow it after a failover.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from raftcoord._internal.env import monotonic
 from raftcoord.api.handoff import POLL_MS, BranchOutcome
@@ -18,8 +16,6 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.resolver.owed_work import BroadcastClient
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import TxId
-
-_T = TypeVar("_T")
 
 POLL_TIMEOUT_S: Final = POLL_MS / 1000 + 1
 RETRY_DELAY_S: Final = 0.5
@@ -31,7 +27,7 @@ class ResolverClient(BroadcastClient, Protocol):
 
     @property
     def _requests(self) -> Any: ...
-    def _request(self, request: Callable[[Any], Coroutine[Any, Any, _T]]) -> _T: ...
+    def _request[T](self, request: Callable[[Any], Coroutine[Any, Any, T]]) -> T: ...
 
 
 class OutcomePollers:
@@ -71,7 +67,10 @@ class OutcomePollers:
     def _poll(self, link: Hashable, done: list[TxId]) -> list[BranchOutcome]:
         name, until = self._resource.name, monotonic() + POLL_TIMEOUT_S
         try:
-            return self._client._request(lambda executor: executor.ask_node(link, until, POLL_OUTCOMES, name, done))
+            outcomes: list[BranchOutcome] = self._client._request(
+                lambda executor: executor.ask_node(link, until, POLL_OUTCOMES, name, done)
+            )
+            return outcomes
         except RaftcoordError:  # the caller repeats its request, or a sweep completes the branches
             self._stop.wait(RETRY_DELAY_S)
             return []

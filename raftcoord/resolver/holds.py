@@ -14,8 +14,6 @@ If a branch was prepared without a lock, only an attempt shows that its session 
 that were listed at the time, and the next attempt waits until one of them has ended.
 """
 
-from __future__ import annotations
-
 import math
 
 from raftcoord.databases.gid import Gid

@@ -13,8 +13,6 @@ Only an operator can choose the outcome of such a transaction.
 Nothing is stored here. An interrupted commit leaves a marker, from which the next run continues.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import threading

@@ -7,8 +7,6 @@ URLs cannot be compared, because of poolers and failovers. A database is identif
 name was written into its marker table. That time is part of the reporter's id, which the nodes pass on.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

@@ -18,8 +18,6 @@ these hex digits:
 A resolver that is stopping reports that, so that a paused one replaces it without waiting for its reports to expire.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import secrets

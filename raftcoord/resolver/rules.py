@@ -19,8 +19,6 @@ not prepared any more. That does not hold after damage or a loss of commits, so 
 resolver leaves the branch prepared.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Hashable
 from typing import Final

@@ -6,8 +6,6 @@ not stop the others. SIGTERM and SIGINT end it cleanly. So does kill -9, because
 must survive.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

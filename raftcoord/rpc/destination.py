@@ -9,8 +9,6 @@ A host can have several addresses, and the first may lead nowhere: an IPv6 addre
 So the attempts start 250 ms apart, as RFC 8305 recommends, and earlier if one fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -21,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from raftcoord._internal import portable
 from raftcoord._internal.env import monotonic
@@ -42,8 +40,6 @@ _DESTINATIONS_MAX: Final = 1_000
 
 Address = tuple[int, int, int, str, tuple[Any, ...]]
 """An address of a host, as ``getaddrinfo`` returns it."""
-
-_T = TypeVar("_T")
 
 
 class Destination:
@@ -154,13 +150,13 @@ def _start_lookup(host: str, port: int) -> Future[list[Address]]:
     return lookup
 
 
-class OpenConnection(NamedTuple, Generic[_T]):
+class OpenConnection[T](NamedTuple):
     """An open TCP connection to ``address``.
 
     ``round_trip_s`` is the time in seconds that it took to connect, which is one network round trip.
     """
 
-    connection: _T
+    connection: T
     address: Address
     round_trip_s: float
 

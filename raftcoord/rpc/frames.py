@@ -14,8 +14,6 @@ item, and reserves room for every item that a header announces. So a frame of 2 
 memory, and seconds of time.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Callable, Iterable

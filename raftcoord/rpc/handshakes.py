@@ -5,8 +5,6 @@ in order would work only for dialers that have left, and would neglect Raft. So 
 first. Between two turns, the node serves its other connections, and detects the dialers that have left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -9,8 +9,6 @@ A handler gets no message before the hello is done, at either end. An end with a
 explanation. A connection without a hello is closed after ``ConnectionBounds.hello_ms_max``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

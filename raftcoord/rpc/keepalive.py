@@ -7,8 +7,6 @@ node.
 Any received data counts as a sign of life. This module has no I/O and no clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Helpers for sockets: addresses as text, readiness, and the detection of a peer whose machine is gone."""
 
-from __future__ import annotations
-
 import select
 import socket
 from typing import Any

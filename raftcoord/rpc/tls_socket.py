@@ -9,8 +9,6 @@ BlockingIOError, and must be called again with the same bytes first. Some of the
 If Ctrl-C interrupts the processing of a record, the connection is closed. Requests of other threads then end as lost.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import suppress

@@ -9,8 +9,6 @@ work is therefore split into three operations:
 - A fetch reads the rows within one Span, and then advances the start of that Span.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

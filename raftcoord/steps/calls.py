@@ -3,8 +3,6 @@
 These undos run in another thread, so that they do not use the connections of the open transaction.
 """
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """The home database's clock, which applications and workers use instead of their local clocks."""
 
-from __future__ import annotations
-
 from raftcoord._internal.env import Env, wall_ms
 from raftcoord.databases.session import DriverSession, execute
 

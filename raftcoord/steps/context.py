@@ -1,17 +1,13 @@
 """Implements ``job_context``, which passes request state such as the tenant to undos and tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.user_code import call_blocking, check_signature
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps import orm_sessions, values
-
-_T = TypeVar("_T")
 
 _SYNC_ONLY_ADVICE: Final = "pass plain functions to job_context"
 
@@ -25,10 +21,10 @@ class _ContextHook(NamedTuple):
 HOOKS: Final[dict[str, _ContextHook]] = {}
 
 
-def job_context(
+def job_context[T](
     name: str,
-    save: Callable[[], _T | None],
-    restore: Callable[[_T], AbstractContextManager[Any]],
+    save: Callable[[], T | None],
+    restore: Callable[[T], AbstractContextManager[Any]],
     *,
     required: bool = True,
 ) -> None:

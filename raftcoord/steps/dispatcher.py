@@ -7,8 +7,6 @@ A live worker's lease can expire while the database is locked or down. Before ta
 therefore checks that the table is writable, and then gives the owner time to renew it.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

@@ -9,8 +9,6 @@ far, and so on, up to a rare poll that starts at 0. The additional delay of such
 lateness, and at most 26 seconds. This needs no signal from the row's writer.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

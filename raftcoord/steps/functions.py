@@ -1,14 +1,12 @@
 """The decorators ``@step`` and ``@task``, and the form in which their arguments are stored."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Protocol, Self, overload
 
 from raftcoord import limits
 from raftcoord._internal.log_once import warn_once
@@ -19,10 +17,6 @@ from raftcoord.steps.captures import Captures, DecoratedFunction, build_source, 
 from raftcoord.steps.identity import Source
 from raftcoord.steps.registry import Registry
 from raftcoord.values.snapshots import DoesNotFit
-
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-
 
 _NAME_PATTERN: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
 _FORMER_NAME_PATTERN: Final = re.compile(r"\w[\w.-]*")
@@ -175,7 +169,7 @@ class _Registered(DecoratedFunction):
             )
 
 
-class Step(_Registered, Generic[_P, _R]):
+class Step[**P, R](_Registered):
     """A call to an external service that can be undone. ``@raftcoord.step`` creates it, and ``tx.step`` runs it."""
 
     _KIND, _USAGE = "step", "step"
@@ -201,7 +195,7 @@ class Step(_Registered, Generic[_P, _R]):
         self._undo: Callable[..., Any] | None = None
         self._lookup: Callable[..., Any] | None = None
 
-    def undo(self, function: Callable[[str, _R], object]) -> Callable[[str, _R], object]:
+    def undo(self, function: Callable[[str, R], object]) -> Callable[[str, R], object]:
         """Register the function that undoes this step, such as a refund. Every step needs one.
 
         It receives its own idempotency key and the step's result. It is repeated with the same key until it returns.
@@ -214,8 +208,8 @@ class Step(_Registered, Generic[_P, _R]):
         return function
 
     def lookup(
-        self, function: Callable[Concatenate[str, _P], Awaitable[_R | None] | _R | None]
-    ) -> Callable[Concatenate[str, _P], Awaitable[_R | None] | _R | None]:
+        self, function: Callable[Concatenate[str, P], Awaitable[R | None] | R | None]
+    ) -> Callable[Concatenate[str, P], Awaitable[R | None] | R | None]:
         """Register the function that asks the provider for the result of a call whose response was lost.
 
         It receives the same arguments as the step, and returns the step's result, or None if the provider has done
@@ -247,7 +241,7 @@ class Step(_Registered, Generic[_P, _R]):
             return False
 
 
-class Task(_Registered, Generic[_P]):
+class Task[**P](_Registered):
     """A function that runs after a commit. ``@raftcoord.task`` creates it, and ``tx.after_commit`` schedules it."""
 
     _KIND, _USAGE = "task", "after_commit"
@@ -265,7 +259,7 @@ def _wrap_with_step_defaults(lookup: Callable[..., Any], signature: inspect.Sign
     def call(*args: Any, **kwargs: Any) -> Any:
         try:
             get_signature(lookup).bind(*args, **kwargs)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             bound = signature.bind(*args, **kwargs)
             bound.apply_defaults()
             args, kwargs = bound.args, bound.kwargs
@@ -331,18 +325,18 @@ def dump_task_arguments(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[
 
 class _StepDecorator(Protocol):
     @overload
-    def __call__(self, function: Callable[Concatenate[str, _P], Awaitable[_R]], /) -> Step[_P, _R]: ...
+    def __call__[**P, R](self, function: Callable[Concatenate[str, P], Awaitable[R]], /) -> Step[P, R]: ...
 
     @overload
-    def __call__(self, function: Callable[Concatenate[str, _P], _R], /) -> Step[_P, _R]: ...
+    def __call__[**P, R](self, function: Callable[Concatenate[str, P], R], /) -> Step[P, R]: ...
 
 
 @overload
-def step(function: Callable[Concatenate[str, _P], Awaitable[_R]], /) -> Step[_P, _R]: ...
+def step[**P, R](function: Callable[Concatenate[str, P], Awaitable[R]], /) -> Step[P, R]: ...
 
 
 @overload
-def step(function: Callable[Concatenate[str, _P], _R], /) -> Step[_P, _R]: ...
+def step[**P, R](function: Callable[Concatenate[str, P], R], /) -> Step[P, R]: ...
 
 
 @overload
@@ -402,11 +396,11 @@ def step(
 
 
 class _TaskDecorator(Protocol):
-    def __call__(self, function: Callable[Concatenate[str, _P], object], /) -> Task[_P]: ...
+    def __call__[**P](self, function: Callable[Concatenate[str, P], object], /) -> Task[P]: ...
 
 
 @overload
-def task(function: Callable[Concatenate[str, _P], object], /) -> Task[_P]: ...
+def task[**P](function: Callable[Concatenate[str, P], object], /) -> Task[P]: ...
 
 
 @overload

@@ -3,8 +3,6 @@
 It changes no row, and never returns arguments or results, which can contain customers' data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

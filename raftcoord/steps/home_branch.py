@@ -9,15 +9,13 @@ Steps and the commit need the home database, so raftcoord enlists its own connec
 application enlists it later, raftcoord rolls back its own branch and rewrites the rows in the new one.
 """
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.databases import schema
@@ -35,8 +33,6 @@ from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, is_lock_conflict
 from raftcoord.types import Payload, TxId
-
-_T = TypeVar("_T")
 
 _SEARCH_PATH_INITIAL_CHECKS: Final = 16
 _SEARCH_PATH_CHECK_INTERVAL: Final = 251
@@ -436,11 +432,11 @@ class HomeBranch:
         if not is_ours:
             raise self._force_rollback(self.request.make_in_progress_error())
 
-    async def _write(self, branch: Branch, program: SqlProgram[_T], row: Row | None = None) -> _T:
+    async def _write[T](self, branch: Branch, program: SqlProgram[T], row: Row | None = None) -> T:
         """Run a program that writes to raftcoord's tables. If it lacks a privilege, the error shows the GRANT."""
         is_denied = False
 
-        def observe() -> SqlProgram[_T]:
+        def observe() -> SqlProgram[T]:
             nonlocal is_denied
             try:
                 return (yield from program)
@@ -466,7 +462,7 @@ class HomeBranch:
         advise = partial(schema.advise_refused_role, login=branch.facts.login, tables=needed)
         try:
             return str(await self.call_outside_transaction(store.run, advise))
-        except (ConfigError, Unavailable):
+        except ConfigError, Unavailable:
             return f"The transaction's role needs privileges on {', '.join(needed)}. {schema.GRANT_EXPOSURE}"
 
     async def _write_rows(self, branch: Branch, rows: Iterable[Row]) -> None:

@@ -4,8 +4,6 @@ A name is not enough. Two programs can use the same name, and one ``def`` in a f
 account. So a job also stores a Source: the module, and hashes of the values that the function has captured.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Self
@@ -54,7 +52,7 @@ class Source(NamedTuple):
         """Parse a stored Source, ignoring unknown fields. Malformed text yields a Source that matches no function."""
         try:
             fields = {name: each for name, each in json.loads(text).items() if name in cls._fields}
-        except (AttributeError, ValueError):
+        except AttributeError, ValueError:
             return cls()
         return cls(**fields) if all(type(each) is _SOURCE_FIELD_TYPES[name] for name, each in fields.items()) else cls()
 

@@ -1,10 +1,8 @@
 """The parts of a client and its transaction that keys, steps and tasks use. client/txn/ implements them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raftcoord.api.tickets import Ticket
 from raftcoord.databases.gid import Gid
@@ -12,8 +10,6 @@ from raftcoord.databases.programs import SqlProgram
 from raftcoord.databases.session import BaseSession
 from raftcoord.errors import AbortCause, Aborted, RaftcoordError
 from raftcoord.types import TxId
-
-_T = TypeVar("_T")
 
 
 class Services(Protocol):
@@ -92,4 +88,4 @@ class Coordinator(Protocol):
     async def check_can_prepare(self, home: Any) -> None: ...
     async def enlist(self, session: BaseSession) -> None: ...
     async def discard_branch(self, branch: Any) -> None: ...
-    async def run_in_branch(self, branch: Any, steps: SqlProgram[_T]) -> _T: ...
+    async def run_in_branch[T](self, branch: Any, steps: SqlProgram[T]) -> T: ...

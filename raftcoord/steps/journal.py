@@ -3,8 +3,6 @@
 It is next to the real database file, so that all symbolic links to that file share it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Merges a journal file that lies next to a symbolic link to a SQLite home into the journal of the real file."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable
@@ -60,7 +58,7 @@ def merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, pa
             execute(target, "COMMIT")
             for suffix in ("", "-wal", "-shm"):
                 Path(f"{former}{suffix}").unlink(missing_ok=True)
-    except (SqlError, ConnectionLost):
+    except SqlError, ConnectionLost:
         if is_unmerged(former, path):  # otherwise another process has merged it
             raise
 

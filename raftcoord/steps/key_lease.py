@@ -5,8 +5,6 @@ requests behind a small pooler would deadlock. The lease of a crashed process ex
 It only delays duplicates: the key's unique index still decides which one commits.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -1,7 +1,5 @@
 """Queries the ledger for the outcomes that open steps and waiting tasks depend on."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable
@@ -64,7 +62,7 @@ class Ledger:
                 if (outstanding := self.outstanding(txid, _REQUEST_TIMEOUT_S)) is not None:
                     names = [name for name in outstanding if branch in (None, name)]
                     return f"waits until its transaction is committed in {', '.join(names)}" if names else ""
-            except (Unavailable, Overloaded):
+            except Unavailable, Overloaded:
                 self._ask_at = monotonic() + _REQUEST_TIMEOUT_S
             except RaftcoordError as error:
                 return f"waits {goal}: {error}"

@@ -1,7 +1,5 @@
 """Migrates the tables of a home database. Keys, steps and tasks need every column in ``schema.MIGRATIONS``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial

@@ -8,8 +8,6 @@ A function that is defined in each request can capture other values in a retry. 
 that a key belongs to another operation.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import sys

@@ -8,8 +8,6 @@ its function is called again. If that undo fails, the new call is not made.
 calls.py applies these decisions in the home database, and django/rehearsal.py in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple, Protocol, Self
 

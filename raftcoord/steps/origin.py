@@ -11,8 +11,6 @@ migrates the tables or a worker starts. Another id shows a copy only while the o
 be moved.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

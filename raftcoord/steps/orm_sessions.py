@@ -6,8 +6,6 @@ alone if it began before the job, if other code has used it, or if a thread or t
 SQLAlchemy is used only if the application has imported it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

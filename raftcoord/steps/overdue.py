@@ -1,7 +1,5 @@
 """Defines which undos and tasks are overdue, and counts them by function. It changes no row."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftcoord import limits

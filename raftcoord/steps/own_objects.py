@@ -5,9 +5,8 @@ object is represented by the result of its method ``_identify``, or else by its 
 the application has added count too. Jobs store a hash of these, so the result of ``_identify`` is a stored format.
 """
 
-from __future__ import annotations
-
 import dis
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
@@ -73,7 +72,7 @@ def _list_own_attributes(kind: type) -> frozenset[str]:
     """Return the attributes that raftcoord's classes among the bases of ``kind`` declare or assign."""
     names: set[str] = set()
     for base in filter(is_own, kind.__mro__):
-        names |= {*vars(base), *getattr(base, "__annotations__", ())}
+        names |= {*vars(base), *get_annotations(base, format=Format.FORWARDREF)}
         for member in vars(base).values():
             function = member.__func__ if type(member) is classmethod else member
             if type(function) is FunctionType:

@@ -3,8 +3,6 @@
 This session is enlisted when the application does not enlist the home database itself.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds the pending undos and tasks that this process cannot run, for example after a function was renamed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

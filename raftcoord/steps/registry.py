@@ -1,12 +1,10 @@
 """Finds the function that a job was scheduled with, or the reason why this process cannot run the job."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps import captures
@@ -17,17 +15,15 @@ from raftcoord.values.snapshots import DoesNotFit
 if TYPE_CHECKING:
     from raftcoord.steps.functions import _Registered
 
-_F = TypeVar("_F", bound="_Registered")
 
-
-class Registry(dict[str, _F]):
+class Registry[F: _Registered](dict[str, F]):
     """Maps each step name or task name in this process to its newest definition.
 
     All definitions with the same name share one ``_definitions`` dict. Readers need no lock, because they copy a dict
     before iterating over it.
     """
 
-    def add(self, new: _F) -> _F:
+    def add(self, new: F) -> F:
         """Register and return ``new``.
 
         Raises LocalProtocolError if a live function defined elsewhere has the same name, except in an interactive
@@ -49,7 +45,7 @@ class Registry(dict[str, _F]):
         self[new.name] = new
         return new
 
-    def find(self, name: str, source: str | None) -> _F | None:
+    def find(self, name: str, source: str | None) -> F | None:
         """Return the function that a job was scheduled with, if this process has it."""
         found = self._find_or_explain(name, source)
         return None if isinstance(found, str) else found
@@ -68,7 +64,7 @@ class Registry(dict[str, _F]):
             return str(error)
         return ""
 
-    def _find_or_explain(self, name: str, source: str | None) -> _F | str:
+    def _find_or_explain(self, name: str, source: str | None) -> F | str:
         """Return the job's function, or a message that explains why none matches."""
         job = Source.parse(source) if source else None
         current = self.get(name)
@@ -100,7 +96,7 @@ class Registry(dict[str, _F]):
         return _choose_unique_function(name, job, named if current in fitting else fitting)
 
 
-def _choose_unique_function(name: str, job: Source | None, functions: list[_F]) -> _F | str:
+def _choose_unique_function[F: _Registered](name: str, job: Source | None, functions: list[F]) -> F | str:
     if len(functions) > 1:
         return f"{' and '.join(each.name for each in functions)} have the former name {name}; keep it on only one"
     return captures.choose_definition(name, job, functions[0])

@@ -5,8 +5,6 @@ each of its steps, even for one that it has rolled back. So if the ledger record
 claim, the database has lost that commit. The functions raise SqlError or ConnectionLost.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.steps import version_1

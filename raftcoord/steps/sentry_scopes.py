@@ -1,7 +1,5 @@
 """Gives jobs the program's Sentry scopes, which hold its tags and scrubbers, but not those of a request."""
 
-from __future__ import annotations
-
 import sys
 from contextvars import Context, ContextVar, copy_context
 from copy import copy

@@ -1,7 +1,5 @@
 """Finds and creates raftcoord's tables. If privileges are missing, the error includes the SQL to run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Final

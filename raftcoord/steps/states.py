@@ -25,8 +25,6 @@ Stored rows have this encoding, so it must not change. Other modules read it thr
 and the SQL conditions here, and change it through the table ``Transition``.
 """
 
-from __future__ import annotations
-
 import enum
 import secrets
 from collections.abc import Mapping

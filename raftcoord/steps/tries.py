@@ -1,7 +1,5 @@
 """Runs one attempt of an undo or task: leases the job, and records any failure."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import time

@@ -13,8 +13,6 @@ An undo needs the step's result. If that is unknown, raftcoord calls the step's 
 The undo's own key has the same lifetime, counted from its first use.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Serializes arguments and results for the database, preserving their types without pickle."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ A notification only saves time: workers also poll. It is sent after the commit a
 PostgreSQL cannot prepare a transaction that notifies.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import selectors

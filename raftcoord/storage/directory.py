@@ -1,7 +1,5 @@
 """A node's data directory: locking, free space, file system type and startup progress."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ Each message names the file, the cause and the next step. The code looks at erro
 change between versions, and "disk I/O error" stands for thirty codes.
 """
 
-from __future__ import annotations
-
 import errno
 import shutil
 import sqlite3

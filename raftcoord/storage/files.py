@@ -12,15 +12,13 @@
 like a node. At startup nothing is written until every file has passed its checks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import permissions
 from raftcoord.core.tables.members import Members
@@ -79,8 +77,6 @@ from raftcoord.storage.watermark import (
     read_watermark,
 )
 from raftcoord.storage.write import Extent
-
-_T = TypeVar("_T")
 
 DB_FILE: Final = "node.db"
 _SNAPSHOT_GLOB: Final = "copy-*.tmp"
@@ -278,7 +274,7 @@ def _wal_matches_db(db: Path, state: NodeState, pages: PageCheckResult) -> bool:
     try:
         with closing(_open_checked(db.parent, alone=True)) as checker:
             alone = checker.read_meta("state", read_state)
-    except (CorruptionError, sqlite3.Error):
+    except CorruptionError, sqlite3.Error:
         return False
     if state.moved <= alone.writes <= state.writes:
         return True
@@ -397,7 +393,7 @@ def read_stored_members(directories: Iterable[Path]) -> Members | None:
     return max(filter(None, found), key=lambda members: members.epoch, default=None)
 
 
-def _peek_meta(db: Path, key: str, read: Callable[[bytes], _T]) -> _T | None:
+def _peek_meta[T](db: Path, key: str, read: Callable[[bytes], T]) -> T | None:
     with contextlib.suppress(sqlite3.Error, OSError, *DECODE_ERRORS):
         if db.is_file():
             with closing(connect(db, "mode=ro&immutable=1")) as connection:

@@ -8,8 +8,6 @@ Such decisions get one row each. A stored file can have them in groups, which ar
 node opens node.db or installs a snapshot.
 """
 
-from __future__ import annotations
-
 import heapq
 import sqlite3
 from collections.abc import Iterator, Sequence

@@ -5,13 +5,11 @@ checksum. They write nothing and do not let SQLite write, so a damaged file stay
 cannot detect a data directory that was replaced completely by an older copy.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftcoord.core.tables.table import RowFormat
 from raftcoord.errors import ConfigError, CorruptionError
@@ -22,7 +20,6 @@ from raftcoord.storage.schema import NODE_DB_ID, PAGE_BYTES, file_format_version
 _HEADER_BYTES: Final = 100
 
 ErrorFactory = Callable[[str], CorruptionError]
-T = TypeVar("T")
 
 
 def check_header(path: Path, application_id: int, refuse: ErrorFactory) -> None:
@@ -102,7 +99,7 @@ class IntegrityChecker:
             if key not in {one.encode() for one in known}:
                 raise self._refuse(f"its table meta has a row {key!r}, which raftcoord does not write")
 
-    def read_meta(self, key: str, read: Callable[[bytes], T]) -> T:
+    def read_meta[T](self, key: str, read: Callable[[bytes], T]) -> T:
         """Return the meta row ``key``, decoded by ``read``."""
         rows = self._connection.execute("SELECT value, crc FROM meta WHERE key = ?", (key,)).fetchall()
         try:

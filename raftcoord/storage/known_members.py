@@ -5,8 +5,6 @@ only the nodes that existed when it was written. Nodes and commands therefore ca
 ``cluster.yaml.members``, which remains available when the node is down or has lost its data.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection, Iterable

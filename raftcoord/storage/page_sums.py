@@ -21,8 +21,6 @@ Special cases:
   last write that node.db has without node.db-wal, and files.py compares that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import logging

@@ -4,8 +4,6 @@ One CRC-32 covers everything that matters in a row, so a change is detected, and
 key. This detects accidents, not attacks: a program that can write the file can also compute a checksum.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Mapping

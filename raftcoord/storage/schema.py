@@ -9,8 +9,6 @@ A reader compares the schema of a file with the exact texts here before it trust
 A snapshot has meta and the ledger tables, without their indexes.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Sequence

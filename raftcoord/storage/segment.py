@@ -18,8 +18,6 @@ the segment, so a batch from another segment, another node or an earlier journal
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 from zlib import crc32

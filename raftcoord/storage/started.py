@@ -4,8 +4,6 @@ It is a file next to cluster.yaml, so it remains when ``data_dir`` is deleted, m
 node among others may start: it cannot found a cluster, and it must run in order to replace its former self.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -13,8 +13,6 @@ The file uses at most ``bytes_max``, and leaves room on the disk for the log. Ev
 checksum. A damaged file is replaced by an empty one, with a line in the log. Callers get no errors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sqlite3

@@ -12,8 +12,6 @@ After a power failure it may be about 30 seconds old, because that is when the k
 writes younger than that, and coincides with a power failure, is not detected.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

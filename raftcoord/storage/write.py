@@ -4,8 +4,6 @@ A Write that would lose an applied entry, a vote or a term is refused before any
 made it has a bug. This module touches no file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

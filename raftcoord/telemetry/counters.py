@@ -3,8 +3,6 @@
 Counting costs an addition, so it is always on. One thread writes the counters, and any thread may read them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 

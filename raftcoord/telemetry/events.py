@@ -10,8 +10,6 @@ observer misses events for a while. Only a BaseException passes through, because
 observer no event is created.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from inspect import iscoroutinefunction

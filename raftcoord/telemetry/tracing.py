@@ -11,8 +11,6 @@ in any language. The protocol carries nothing else for tracing.
 This module does not import OpenTelemetry. A program that has set a tracer provider has already imported it.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A run is a list of events, such as "death after step charge; settle; retry". The
 run ends with a worker that finishes all jobs, and with the check.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 import warnings

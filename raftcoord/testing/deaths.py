@@ -4,8 +4,6 @@ An exception would run ``finally`` blocks. So a simulated death closes the conne
 their heartbeats, and suspends the thread or task at the point. After the test's check, ``release`` cancels it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

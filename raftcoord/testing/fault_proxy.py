@@ -4,8 +4,6 @@ It forwards frames unchanged, except for a transaction with an injected fault. T
 refused decision was never proposed, and a decision whose response is dropped was recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections import deque
@@ -197,5 +195,5 @@ async def _forward(
             way = sink if other is None else to_client
             way.write(header + body if other is None else other)
             await way.drain()
-    except (asyncio.IncompleteReadError, OSError, RemoteProtocolError):
+    except asyncio.IncompleteReadError, OSError, RemoteProtocolError:
         return

@@ -1,25 +1,20 @@
 """Lets ``crash_test`` inject timeouts into a fake provider's calls, where real timeouts would occur."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 from raftcoord._internal import failure_points
 from raftcoord._internal.failure_points import Point, When
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 _is_in_call: Final = ContextVar("raftcoord_provider_call", default=False)
 """True inside a wrapped call. Only the outermost wrapper injects faults, so that its error type is used."""
 
 
-def with_faults(provider: _T, *, error: Callable[[str], Exception] = TimeoutError) -> _T:
+def with_faults[T](provider: T, *, error: Callable[[str], Exception] = TimeoutError) -> T:
     """Wrap a fake provider, so that ``crash_test`` makes each of its calls fail before and after its effect.
 
     The faults run the ``except`` clauses of your steps, undos, lookups and tasks. Outside of a crash test, the wrapper
@@ -34,10 +29,10 @@ def with_faults(provider: _T, *, error: Callable[[str], Exception] = TimeoutErro
     Example:
         gateway = raftcoord.testing.with_faults(MyFakeGateway(), error=requests.Timeout)
     """
-    return cast("_T", _TimeoutInjectingProxy(provider, getattr(provider, "__name__", "call"), error))
+    return cast("T", _TimeoutInjectingProxy(provider, getattr(provider, "__name__", "call"), error))
 
 
-def can_time_out(method: Callable[_P, _T]) -> Callable[_P, _T]:
+def can_time_out[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Decorate a ``FakeProvider`` method, so that crash tests can inject timeouts into it."""
     proxy = with_faults(method)
     return functools.wraps(method)(lambda *args, **kwargs: proxy(*args, **kwargs))

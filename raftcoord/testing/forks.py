@@ -4,8 +4,6 @@ SQLite has locks that all its connections in a process share. If a thread holds 
 the child, and the child's first use of SQLite waits forever. ``Client.from_config`` is such a use.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Removes what a participant with a SQL database would leave for later tests: its records and its connections."""
 
-from __future__ import annotations
-
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.connection_check import ConnectionCheck

@@ -1,7 +1,5 @@
 """A payment and mail provider in memory, for tests and examples."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

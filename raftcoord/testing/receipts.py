@@ -1,7 +1,5 @@
 """Receipts for the mock of a joined service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftcoord.api.tickets import RECEIPT_HEADER, TICKET_HEADER, Receipt, ReceiptState, Ticket

@@ -1,7 +1,5 @@
 """Does the work of the resolver and the worker after a simulated death, without waiting for their timeouts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from time import sleep

@@ -18,8 +18,6 @@ The files show which step is next, and an interrupted step can be repeated.
 Every file is replaced as a whole, and only its owner can access it. No other module imports ``cryptography``.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import math

@@ -1,7 +1,5 @@
 """Finds the credentials on this machine that have expired or expire within 30 days."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -13,8 +13,6 @@ that file accepts serial numbers as openssl prints them.
     revoked    the revoked certificates and tokens. It is next to the credentials of each process that must refuse them
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re
@@ -139,7 +137,7 @@ def _parse_entry(line: str, name: str, place: str) -> IssuedCredential:
             credential_id = _parse_serial(credential_id, has_line_end=line.endswith("\n"))
         if len(credential_id) == digits and int(credential_id, 16) >= 0:
             return IssuedCredential(Principal.parse(who), int(expires_s), credential_id)
-    except (ValueError, LocalProtocolError):
+    except ValueError, LocalProtocolError:
         pass
     advice = "copy the file again from the directory with authority.pem"
     if name == REVOKED:

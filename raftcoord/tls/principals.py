@@ -4,8 +4,6 @@ In a certificate, the principal is a URI among the alternative names: ``raftcoor
 cluster, so that one authority can serve several clusters.
 """
 
-from __future__ import annotations
-
 import enum
 import getpass
 from collections.abc import Iterable, Mapping
@@ -70,7 +68,7 @@ def current_user_name() -> str:
     """Return the current user's login name in lower case, or "admin" if it is missing or not a valid principal name."""
     try:
         return validate_name(getpass.getuser().lower(), "user")
-    except (LocalProtocolError, OSError, KeyError):  # getpass raises the last two if the user has no name
+    except LocalProtocolError, OSError, KeyError:  # getpass raises the last two if the user has no name
         return "admin"
 
 

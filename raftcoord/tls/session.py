@@ -6,8 +6,6 @@ renegotiation. Early data and session resumption are not used.
 Received data is fed to OpenSSL in small chunks, because its buffers never shrink.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -194,7 +192,7 @@ class TlsSession:
         """Return the fields of the peer's certificate. "authority" is the subject at the trusted end of its chain."""
         if not (fields := self._tls.getpeercert()):
             return None
-        # The public get_verified_chain needs Python 3.13, and does not parse the certificates.
+        # The public get_verified_chain does not parse the certificates.
         chain = self._tls._sslobj.get_verified_chain()  # type: ignore[attr-defined]
         return {**fields, "authority": chain[-1].get_info()["subject"]}
 

@@ -4,8 +4,6 @@ Creating a server that is not installed raises ``ServerNotInstalled`` with insta
 ``find_missing_servers()`` lists the servers that are not installed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

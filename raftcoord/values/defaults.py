@@ -1,7 +1,5 @@
 """Finds the fields of an instance that have an empty default, such as 0, None or []."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Any, Final

@@ -8,8 +8,6 @@ The state comes from ``__reduce_ex__``, as in ``copy.copy``. All classes and fun
 newly validated payload, so a row cannot choose them.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import logging

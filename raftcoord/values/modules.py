@@ -3,8 +3,6 @@
 The module names come from database rows, and a row must not be able to trigger code execution.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from importlib.util import find_spec
@@ -43,7 +41,7 @@ def find_module_path(module: str) -> Path | None:
         places = [Path(root, *parts) for root in spec.submodule_search_locations or ()]
         paths = [path for each in places for path in (each / "__init__.py", each.with_suffix(".py"), each)]
         return next((path for path in paths if path.exists()), None)
-    except (ImportError, OSError, ValueError):
+    except ImportError, OSError, ValueError:
         return None
 
 

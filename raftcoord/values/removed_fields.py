@@ -10,8 +10,6 @@ instances do not record that, so their fields count as given if they differ from
 list the fields that had such a default, only an empty value that was certainly not given counts as one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from functools import cache

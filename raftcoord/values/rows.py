@@ -5,8 +5,6 @@ returns None if the items are anything else, such as instances of a class that h
 the items one at a time, and raises any error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from itertools import chain, repeat
 from operator import attrgetter, itemgetter

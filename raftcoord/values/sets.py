@@ -5,8 +5,6 @@ members' hashes, and some hashes differ between processes. Only sets with such m
 their order, because the ledger may have digests that were computed in that order.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import os
@@ -22,8 +20,6 @@ from typing import Any, Final
 
 _IS_SEED_RANDOM: Final = bool(sys.flags.ignore_environment) or os.environ.get("PYTHONHASHSEED", "") in ("", "random")
 _SEEDED_HASHES: Final = {kind.__hash__ for kind in (str, bytes, date, datetime, time, Enum, PurePath, IPv4Address)}
-_NONE_HASH_VARIES: Final = hash(None) >= 1 << 32
-"""Python 3.11 hashes None by its address, which is low only if it is fixed. Later versions use a 32-bit constant."""
 
 
 def sort_sets(value: Any, dump: Callable[[Any], Any]) -> Any:
@@ -93,7 +89,7 @@ def _hash_varies(value: Any) -> bool:
     """Return whether the hash of ``value`` is known to differ between processes. Any other hash may be stable."""
     kind: Any = type(value)
     if value is None:
-        return _NONE_HASH_VARIES
+        return False
     if hash(value) == object.__hash__(value):  # the address, as for NaN
         return True
     if hash(value) == 0:  # an empty string has the hash 0

@@ -9,8 +9,6 @@ A new tag must have the form ``[tag, one item]``. A reader that lacks the tag, a
 that form, but returns any other unknown list as if it were the value.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import sys
@@ -438,7 +436,7 @@ def _has_only_public_attributes(state: dict[str, Any] | None) -> bool:
 def _is_fixed_offset(zone: tzinfo) -> bool:
     try:
         offset = zone.utcoffset(None)
-    except (AttributeError, TypeError):  # the class requires a date
+    except AttributeError, TypeError:  # the class requires a date
         return False
     return offset is not None and (type(zone) is not timezone or zone.tzname(None) == timezone(offset).tzname(None))
 
@@ -578,7 +576,7 @@ class Restorer:
                 continue
             try:
                 attributes[name] = self.restore(each, _make_child_fallback(fallback, getattr, name))
-            except (AttributeError, DoesNotFit):  # its class is gone, and the validated payload cannot supply it
+            except AttributeError, DoesNotFit:  # its class is gone, and the validated payload cannot supply it
                 if name in fields:
                     raise
             if name not in fields:
@@ -662,7 +660,7 @@ class Restorer:
                 )
                 return by_value
             return reduce(or_, (kind[each] for each in members))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise DoesNotFit(
                 f"the enum {kind.__name__} lacks the stored value; keep its old members. After a rename, add the old "
                 "name as an alias: OLD = NEW"

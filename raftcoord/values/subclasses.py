@@ -3,8 +3,6 @@
 Only the built-in type's methods are called, because the subclass's overrides could return different values.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from contextlib import suppress

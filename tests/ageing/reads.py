@@ -1,7 +1,5 @@
 """Ages tables, and counts what a database reads from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

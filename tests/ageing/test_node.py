@@ -1,7 +1,5 @@
 """A node forgets decisions at a constant cost, and its start grows no faster than its ledger."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Arguments for every operation, each with its form on the wire."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord import TxId

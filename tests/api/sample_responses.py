@@ -3,8 +3,6 @@
 In the samples, a tuple or dict is a record, which can gain fields. A list or ``ByName`` is a collection, which cannot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which nodes count for a majority."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord import Unavailable

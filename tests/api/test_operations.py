@@ -1,7 +1,5 @@
 """Request encoding and decoding with the shared operation table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

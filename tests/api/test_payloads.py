@@ -1,7 +1,5 @@
 """Conversion and size limits of payloads and saga results."""
 
-from __future__ import annotations
-
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The problem messages derived from resolver and participant reports."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord import Unavailable, limits

@@ -1,7 +1,5 @@
 """The transaction latency histogram."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

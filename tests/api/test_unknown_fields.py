@@ -1,7 +1,5 @@
 """Clients accept the fields that a later release adds to a response."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The tree of commands, for tests that run every command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

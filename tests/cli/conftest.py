@@ -1,7 +1,5 @@
 """One cluster of real processes for all tests of this directory that leave it unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

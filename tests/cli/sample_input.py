@@ -1,7 +1,5 @@
 """A payload and a cluster.yaml for the tests of ``raftcoord submit``."""
 
-from __future__ import annotations
-
 PAY = '{"branches": {"bank-a": "pay"}}'
 CONFIG = """cluster: demo
 data_dir: data

@@ -1,7 +1,5 @@
 """Bad input on a running cluster: one sentence with the next step, the right exit code, and no change."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

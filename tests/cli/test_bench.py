@@ -1,7 +1,5 @@
 """`raftcoord bench`: its options, and how it shows results."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

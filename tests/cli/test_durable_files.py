@@ -1,7 +1,5 @@
 """The files that a command reports are on disk when it returns."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

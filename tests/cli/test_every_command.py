@@ -1,7 +1,5 @@
 """Rules that hold for every command, including future ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """``raftcoord horizon lower`` on a real node whose horizon is in the future."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

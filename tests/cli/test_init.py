@@ -1,7 +1,5 @@
 """``raftcoord init`` creates a usable cluster.yaml, and never replaces a file by accident."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

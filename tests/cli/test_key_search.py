@@ -1,7 +1,5 @@
 """``txn why --key`` finds a submit without its creation time."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

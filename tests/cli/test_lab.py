@@ -1,7 +1,5 @@
 """`raftcoord lab`: invalid options are reported before anything runs, and an interrupted study shows its results."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """`raftcoord outbox`: its output and its errors."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

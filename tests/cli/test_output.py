@@ -1,7 +1,5 @@
 """Results that cannot be written: the exit code stays the same, and there is no traceback."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

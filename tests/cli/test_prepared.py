@@ -1,7 +1,5 @@
 """``participant prepared`` leads from a stuck transaction to its order."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An option that takes one value and is given several times."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The advice of restore, recover, status and doctor for nodes that run on separate hosts."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``raftcoord shell`` runs statements, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

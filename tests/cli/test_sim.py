@@ -1,7 +1,5 @@
 """`raftcoord sim`: seed runs, replays, the fault list and argument validation."""
 
-from __future__ import annotations
-
 import json
 import platform
 import subprocess

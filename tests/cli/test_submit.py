@@ -1,7 +1,5 @@
 """raftcoord submit: the exit code and the message for one transaction."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

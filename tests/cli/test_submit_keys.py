@@ -1,7 +1,5 @@
 """With keys, the same command finishes a file, and the txn commands find its lines."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

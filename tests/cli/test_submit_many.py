@@ -1,7 +1,5 @@
 """raftcoord submit --many: each line is a transaction, and the exit code says whether all of them were committed."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

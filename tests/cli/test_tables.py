@@ -1,7 +1,5 @@
 """Tables on narrow and wide screens, in files and in pipes. No cell is cut, and a txid is always shown."""
 
-from __future__ import annotations
-
 import io
 import random
 import re

@@ -1,7 +1,5 @@
 """raftcoord top fits the terminal, handles its keys, and restores the terminal at the end."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

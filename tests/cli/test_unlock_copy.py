@@ -1,7 +1,5 @@
 """``raftcoord resource unlock-copy``: frees the locks in a copy of a database that has prepared branches."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

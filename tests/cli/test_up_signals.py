@@ -1,7 +1,5 @@
 """``raftcoord up`` in the foreground stops its node when a signal ends it."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

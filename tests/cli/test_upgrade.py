@@ -1,7 +1,5 @@
 """The commands that finish an upgrade fail while the cluster lacks the version that they need."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Client

@@ -1,7 +1,5 @@
 """Every command ends with the right exit code. An error is one sentence, without a traceback."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Cluster status: reports on missing nodes, and throughput between two snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The commands with RAFTCOORD_URL=none, and the worker's --once and --metrics."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

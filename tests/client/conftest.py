@@ -1,7 +1,5 @@
 """Fixtures that run each test with both Client and AsyncClient."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

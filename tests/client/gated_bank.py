@@ -1,7 +1,5 @@
 """A bank participant whose prepares and commits can be blocked."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from pathlib import Path

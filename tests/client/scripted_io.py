@@ -1,7 +1,5 @@
 """Fake databases and nodes that record each step of a commit, and can interrupt one step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from types import SimpleNamespace

@@ -5,8 +5,6 @@
 The process is killed before it acknowledges the message with that id.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

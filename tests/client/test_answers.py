@@ -1,7 +1,5 @@
 """Malformed node responses are rejected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

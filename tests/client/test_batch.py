@@ -1,7 +1,5 @@
 """``submit_many`` limits concurrency, preserves order, and reads its input lazily."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A batch adapts its window to its participants. All tests but the last run on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Common mistakes in a first program raise an error that names the correction."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

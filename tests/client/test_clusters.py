@@ -1,7 +1,5 @@
 """Sharding keys across clusters. Tests that run transactions use real node processes."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """The commands and the program of docs/operations/clusters.md run as written."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Processes that are copies of one snapshot or fork, or that were frozen, get only their own ids and answers."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

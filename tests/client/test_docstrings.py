@@ -1,7 +1,5 @@
 """The examples in the docstrings of the main entry points run against a cluster."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """One Client is shared by 32 threads on a Python without the global interpreter lock."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A local client restarts its node and its resolver, unless a command has stopped them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """``Client.local`` checks the options of its URLs before it hands them to the resolver."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A deadlock is detected even if a node stopped while one of its locks was requested."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A lost response neither hides an operator's change nor closes the connections of ``client.run``."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A program that commits in several databases without a resolver gets one warning."""
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Outcomes are true if committed, and an unknown outcome raises instead of being false."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import Answer, InDoubt, LocalProtocolError, NoOutcome, Outcome, State, TxId, Unavailable, Vote

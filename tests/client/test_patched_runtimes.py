@@ -1,7 +1,5 @@
 """Programs whose libraries replace parts of Python: frozen time, no select.poll, connections wrapped for tracing."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sqlite3

@@ -1,7 +1,5 @@
 """A redelivery releases a bounded number of earlier attempts, and a forgotten key is not called refused."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import patch
 

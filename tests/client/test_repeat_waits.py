@@ -1,7 +1,5 @@
 """A repeated submit honours ``wait="completed"``, and other repeats return at once."""
 
-from __future__ import annotations
-
 from concurrent import futures
 from pathlib import Path
 

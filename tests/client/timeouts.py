@@ -1,17 +1,12 @@
 """Support for tests that wait for a timeout, but must get some work done before it expires."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from raftcoord import Aborted, Unavailable
 
-Result = TypeVar("Result")
 
-
-def with_shortest_timeout(scene: Callable[[float], Result]) -> Result:
+def with_shortest_timeout[Result](scene: Callable[[float], Result]) -> Result:
     """Return ``scene(timeout)``. If it raises Aborted or Unavailable, repeat it with a longer timeout.
 
     An idle machine waits for half a second, and a busy one gets the time that it needs. Failed assertions propagate.

@@ -1,7 +1,5 @@
 """The measured cases, their tables, and the audit that follows each turn."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ cases:
 Exit codes: 0 measured, 1 a request failed or the books are wrong, 5 DBOS or PostgreSQL is not available.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@
 and arguments, and prints each result. ``MODULE.create_shop`` returns the product's ``Shop``.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """scripts/dbos runs every case with both products, and its audit detects wrong books."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -7,8 +7,6 @@ Two defaults are changed to match raftcoord's side, both in favour of DBOS: tran
 SERIALIZABLE, and the pool does not ping a connection before each use.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The shop as raftcoord transactions, with default options. Each process runs a worker and, with nodes, a resolver."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 

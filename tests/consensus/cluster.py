@@ -1,7 +1,5 @@
 """Real Consensus objects in one process: real node.db files, real loopback sockets, real time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

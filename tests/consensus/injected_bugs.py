@@ -4,8 +4,6 @@ Each bug is a context manager that removes exactly one correction. test_hazards.
 once with its bug injected, where it must fail.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import pickle

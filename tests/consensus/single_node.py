@@ -1,7 +1,5 @@
 """One node without peers, which a test drives step by step."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

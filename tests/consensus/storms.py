@@ -1,7 +1,5 @@
 """Storms: random proposals, crashes and broken links, drawn from a seed."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import limits

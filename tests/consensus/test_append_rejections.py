@@ -1,7 +1,5 @@
 """How a leader finds where a follower's log agrees with its own, when messages in flight are refused one by one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.consensus.single_node import make_follower

@@ -1,7 +1,5 @@
 """The special cases of elections, commits and snapshots, each on both sides of its boundary, on a single engine."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

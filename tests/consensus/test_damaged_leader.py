@@ -1,7 +1,5 @@
 """A leader that cannot copy its damaged ledger hands over. A healthy leader stays, whatever the receiver says."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Code above the interface does not depend on PySyncObj, and a process that opens no cluster does not import it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

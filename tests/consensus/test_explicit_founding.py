@@ -1,7 +1,5 @@
 """Nodes with ``no_founding`` create a ledger only when all of them were told to, and join as usual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Group: proposals and their results, ledger storage, compaction and snapshots."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 from typing import Any

@@ -4,8 +4,6 @@ Each claim is run twice: with the product as it is, where it holds, and with its
 (injected_bugs.py), where it fails. What it failed with is shown by ``pytest -rA``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import random

@@ -1,7 +1,5 @@
 """The host loop with three in-process nodes, real node.db files and loopback sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

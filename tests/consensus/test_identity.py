@@ -1,7 +1,5 @@
 """Node identities. Before founding, a name belongs to its first identity; afterwards, to the member's identity."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Coroutine

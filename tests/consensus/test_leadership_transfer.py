@@ -1,7 +1,5 @@
 """A stopping leader transfers leadership, so that clients do not wait for an election."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.types import Verdict

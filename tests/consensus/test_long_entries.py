@@ -1,7 +1,5 @@
 """A long entry is checked column by column, and a short one row by row. Both accept the same decisions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Membership changes on real nodes: one at a time, across restarts, and never through cluster.yaml."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

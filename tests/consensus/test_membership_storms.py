@@ -3,8 +3,6 @@ by leaders that are deposed in the middle of it, while everything crashes. Elect
 completeness and the answers are checked by the world after every step.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

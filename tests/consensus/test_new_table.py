@@ -5,8 +5,6 @@ notes are refused and node.db stays readable by older releases. Afterwards a not
 restart, and reaches a lagging node by snapshot. The model detects an incorrect ledger.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -108,7 +106,7 @@ def test_adding_ledger_table_needs_only_one_file_and_one_list_entry(tmp_path: Pa
     shutil.copytree(ROOT / "raftcoord", source / "raftcoord")  # with what is compiled
     table = shutil.copy(NEW / "notes.py", source / "raftcoord/core/tables/notes.py")
     with (source / "raftcoord/tools/sim/models.py").open("a") as models:
-        models.write((NEW / "model.py").read_text().partition("from __future__ import annotations")[2])
+        models.write((NEW / "model.py").read_text().partition('"""\n\n')[2])
     assert Path(table).read_text().count("\n") < LINES_MAX
     listed = source / "raftcoord/core/ledger.py"
     before = listed.read_text()

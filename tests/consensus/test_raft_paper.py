@@ -5,8 +5,6 @@ the section.
 A node under test is node 1; what it says is shown as lines of text.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 The world checks Raft's safety properties after every step.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import NamedTuple

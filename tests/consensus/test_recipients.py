@@ -1,7 +1,5 @@
 """The choice of followers for new entries, and elections after the leader disconnects, on a single-stepped node."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.consensus.pysyncobj.recipients import FOLLOWER_WAIT_S_MIN, LAG_ENTRIES_MAX, Recipients

@@ -1,7 +1,5 @@
 """Nodes that are far apart wait longer before they elect a leader."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, cast

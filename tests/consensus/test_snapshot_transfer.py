@@ -1,7 +1,5 @@
 """Disk space and temporary file names during snapshot transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Peer messages: valid ones round-trip, and all others are rejected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

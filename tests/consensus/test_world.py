@@ -3,8 +3,6 @@
 A failure can be replayed from its seed.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions

@@ -8,8 +8,6 @@ After every step the world checks what Raft promises (figure 3 of the paper), an
 shows is on disk.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Collection

@@ -3,8 +3,6 @@
 The functions are asynchronous. Keys are not sorted, a default is generated, and values have types that the wire lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -3,8 +3,6 @@
 The timeout is two minutes, so a reservation that is released only at the timeout fails a test.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

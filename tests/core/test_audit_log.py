@@ -1,7 +1,5 @@
 """The audit log outlives the horizon and is bounded in size."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import limits

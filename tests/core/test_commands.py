@@ -1,7 +1,5 @@
 """The log entry codec: every command round-trips, and unreadable input halts the node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Two-phase commit of one transaction: every order of events for up to three branches, and the rules one by one."""
 
-from __future__ import annotations
-
 import copy
 import typing
 from collections.abc import Iterator

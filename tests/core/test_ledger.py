@@ -1,7 +1,5 @@
 """The ledger's rules. Results never depend on whether a decision is in memory or on disk."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The lock table agrees with its naive reference model and rejects invalid commands."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Transactions whose decision may have been lost in a recovery are neither decided again nor guessed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

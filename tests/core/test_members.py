@@ -1,7 +1,5 @@
 """Valid and invalid membership changes, and the membership codec."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

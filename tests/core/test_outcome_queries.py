@@ -1,7 +1,5 @@
 """Table-driven tests of outcome queries: the node's state, the steps that it takes, and its response."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

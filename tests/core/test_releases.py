@@ -1,7 +1,5 @@
 """Mixed-release clusters: node compatibility, allowed commands and version upgrades."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Different releases apply the same log, so a limit that affects it may change only with the cluster version."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Sagas: expected transcripts, and every order of events for three steps."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Databases with one account each, and functions to read them from outside of a transaction."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Makes a transaction lose a real conflict and a real deadlock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Banks in each database, and support for coroutine tests."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Iterator

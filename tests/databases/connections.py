@@ -1,7 +1,5 @@
 """Connection factories for each driver, and driver-independent helpers for running statements."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib

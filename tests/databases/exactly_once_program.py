@@ -4,8 +4,6 @@
 file to work on, or "".
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A node in a thread, over a log that the test writes. The service, the ledger and the client are the real ones."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

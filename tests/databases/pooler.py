@@ -1,7 +1,5 @@
 """PgBouncer in transaction mode."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

@@ -1,7 +1,5 @@
 """Prepare branches in a bank, and abandon them as a killed program would."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterator

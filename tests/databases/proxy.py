@@ -1,7 +1,5 @@
 """A proxy in front of a database that can become silent: it then accepts data, and forwards nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import socket

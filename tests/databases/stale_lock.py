@@ -1,7 +1,5 @@
 """A stand-in for a lock whose holder has not detected that it is lost."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Connections in autocommit, aiosqlite, pools of mysql-connector, and SQLite files with a full-text index."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

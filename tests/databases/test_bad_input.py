@@ -1,7 +1,5 @@
 """API misuse with each driver changes nothing, and raises a one-line error that says how to fix it."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A test's changes to its PostgreSQL database do not reach the next test, which may take that database over."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A database's refusal has the driver's error as ``__cause__``, and is REFUSED only if a retry would fail too."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from typing import Any

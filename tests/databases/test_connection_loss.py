@@ -3,8 +3,6 @@
 Before the decision it means Aborted; after it the commit continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

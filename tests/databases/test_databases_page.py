@@ -1,7 +1,5 @@
 """The documented database programs run, and the driver and version tables are complete."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """No server detects a deadlock across databases, so timeouts name it, and the guide's transfer avoids it."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

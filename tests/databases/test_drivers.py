@@ -1,7 +1,5 @@
 """Each driver on a real server: a transfer commits, an exception leaves no changes, and the connection stays usable."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import subprocess

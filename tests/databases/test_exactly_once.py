@@ -3,8 +3,6 @@
 So ``resolve`` never contradicts a stored txid.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

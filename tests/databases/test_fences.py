@@ -1,7 +1,5 @@
 """``tx.fence``: a program that has lost its lock without noticing changes nothing, in any kind of database."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

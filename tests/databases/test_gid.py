@@ -1,7 +1,5 @@
 """Gids are written and read back exactly, and every other name belongs to another program."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A default timeout limits each wait of a transaction in one database, however late that wait begins."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from contextlib import closing

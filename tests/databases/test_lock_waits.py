@@ -1,7 +1,5 @@
 """A wait for a row of a prepared branch ends with the transaction's timeout."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import closing, suppress
 from typing import Any

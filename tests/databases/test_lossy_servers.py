@@ -1,7 +1,5 @@
 """A server whose settings can lose commits takes no part in two-phase commit, unless its resource accepts the risk."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Behaviour of MariaDB that can lose data, on a real server, and how raftcoord handles it."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """MySQL-specific behaviour. The per-driver tests also run on MySQL, nightly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A client that has already used a PostgreSQL resource still has each new connection verified by its server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Any

@@ -2,8 +2,6 @@
 
 The test adds a shoebox: a dictionary with prepared branches, and cards as markers."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

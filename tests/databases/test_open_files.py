@@ -1,7 +1,5 @@
 """A transaction commits even if the program has reached its limit of open files."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """PostgreSQL behind PgBouncer in transaction mode, which may use another server session for each transaction."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Programs work with hidden catalogs, with their own adapters and settings, and without prepared transactions."""
 
-from __future__ import annotations
-
 import io
 import os
 import threading
@@ -99,7 +97,7 @@ def use_django_without_nodes(port: int) -> dict[str, bool]:
     try:
         with transaction.atomic():
             tx.after_commit(raftcoord.task(mail))
-    except (DatabaseError, raftcoord.RaftcoordError):
+    except DatabaseError, raftcoord.RaftcoordError:
         found["scheduled"] = False
     return found
 

@@ -1,7 +1,5 @@
 """The helper that prepares branches works while a resolver uses the same database."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from contextlib import closing

@@ -4,8 +4,6 @@ Each claim fails when its guard is taken away: the proof behind XA COMMIT (maria
 PREPARE TRANSACTION, its command tag and the list behind it (postgresql/dialect.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """A branch that has only read is not prepared and takes part in no decision."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A connection must lead to the resource that it is enlisted as. Otherwise it is refused before any work."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The functions that run SQL protocols, synchronous and asynchronous."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import weakref

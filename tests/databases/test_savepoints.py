@@ -1,7 +1,5 @@
 """``with tx.savepoint():`` over all kinds of databases and drivers: a rollback undoes the work in every branch."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Errors, log lines and the doctor show no part of a password, and a wrong password is reported as such."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from pathlib import Path

@@ -2,8 +2,6 @@
 cannot hold.
 """
 
-from __future__ import annotations
-
 import datetime
 import sqlite3
 from collections.abc import Iterator

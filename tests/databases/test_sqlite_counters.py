@@ -1,7 +1,5 @@
 """SQLite blocks that only read do not repeat the cost of an earlier bulk write."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing

@@ -2,8 +2,6 @@
 program commits it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -112,7 +110,7 @@ def vote(made: Gid, session: DriverSession, dialect: Any = LITE) -> None:
     """Prepare as the client does: if that is refused, roll back."""
     try:
         prepare(made, session, dialect)
-    except (CannotPrepare, BranchEnded):
+    except CannotPrepare, BranchEnded:
         session.run(LITE.rollback(made, touched=True))
         session.clean()
         raise

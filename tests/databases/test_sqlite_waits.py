@@ -1,7 +1,5 @@
 """A SQLite file holds one branch at a time. Other branches wait for as long as the timeout of their connection."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """The connection that a SQLite branch hands to the application answers as the plain connection does."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Only a waiting COMMIT that the program may have sent counts as a stalled commit."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """In PostgreSQL all programs use the same fences and the same outbox, whatever their search_path is."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """A database that does not respond blocks no program indefinitely: with every driver, an error is raised in time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -12,7 +10,7 @@ import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -40,12 +38,10 @@ from tests.support import forking
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
 
-_T = TypeVar("_T")
-
 GRACE_S = 0.3
 
 
-def in_time(do: Callable[[], _T]) -> _T:
+def in_time[T](do: Callable[[], T]) -> T:
     """Return the result of ``do``. Fails if that takes half a minute."""
     ended: list[Any] = []
 

@@ -1,7 +1,5 @@
 """client.transaction() over real databases: all branches commit or none does, and the program gets the true outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

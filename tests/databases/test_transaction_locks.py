@@ -2,8 +2,6 @@
 have committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

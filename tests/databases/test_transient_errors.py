@@ -1,7 +1,5 @@
 """Temporary errors of real databases: client.run() tries again, and Aborted has the cause."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Isolation levels, errors at the commit, and unfinished results. tests/differential has the general test."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Unusual blocks: they still commit everywhere or nowhere, and the error has the reason."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

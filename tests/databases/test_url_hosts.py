@@ -1,7 +1,5 @@
 """Validation, connecting and comparing read the hosts of a URL in the same way."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord._internal.urls import Url

@@ -1,7 +1,5 @@
 """Each option of a database URL takes effect with every driver, or is named in a warning or an error."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The tutorial's shop with its provider, and checks that a deployment takes its orders and backs them up."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

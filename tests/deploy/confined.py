@@ -4,8 +4,6 @@ This reproduces MemoryDenyWriteExecute=, RestrictAddressFamilies= and SystemCall
 use namespaces, which require root.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Fixtures for a sandboxed deployment and its sample application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

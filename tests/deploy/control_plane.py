@@ -1,7 +1,5 @@
 """Kubernetes' real API server, controllers and scheduler on loopback, with simulated machines and disks."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import ssl

@@ -1,7 +1,5 @@
 """Parses the deployment files and the commands in their documentation."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A substitute for the kubelets, which runs the scheduled pods in sandboxes."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

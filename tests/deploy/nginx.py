@@ -1,7 +1,5 @@
 """Runs the files in docs/deploy/nginx on loopback. Only their addresses and paths are changed."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Renders a chart without a control plane."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

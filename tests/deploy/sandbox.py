@@ -4,8 +4,6 @@ Each process has its own mount and PID namespaces, and a read-only root. This Py
 Each host name gets its own loopback address, which also replaces 0.0.0.0.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

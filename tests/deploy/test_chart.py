@@ -1,7 +1,5 @@
 """The chart renders consistent objects, and its hook protects the authority and the ledger."""
 
-from __future__ import annotations
-
 import base64
 import copy
 import json

@@ -1,7 +1,5 @@
 """The chart's jobs move a real node's backup to the store and back."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import shutil

@@ -1,7 +1,5 @@
 """The chart's objects have fixed names, and an installation gets only the Roles and certificates that it needs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The services of the Compose file work with its commands, users and volumes, and Prometheus can scrape them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

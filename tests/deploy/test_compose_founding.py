@@ -1,7 +1,5 @@
 """The scripts of the Compose file found a ledger once per installation. A stub replaces the command."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

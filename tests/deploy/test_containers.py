@@ -1,7 +1,5 @@
 """The image's health check works, and a node runs as a container's first process."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

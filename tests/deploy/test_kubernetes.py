@@ -1,7 +1,5 @@
 """The documented commands operate the chart while the shop takes orders. `pytest -s` prints each step."""
 
-from __future__ import annotations
-
 import compileall
 import json
 import re

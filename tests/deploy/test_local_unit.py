@@ -1,7 +1,5 @@
 """raftcoord-local.service finishes the order of a program that systemd has stopped with its children."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """The shipped nginx configurations and the manual's curl command work, with and without TLS."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The documented commands run participants in Kubernetes, with certificates from the chart."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """A subchart cannot see its parent's values, so it does not judge the parent's names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.deploy.files import CHART

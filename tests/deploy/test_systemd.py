@@ -1,7 +1,5 @@
 """The units in docs/deploy/systemd are valid and hardened, and a node works under their restrictions."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

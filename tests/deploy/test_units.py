@@ -1,7 +1,5 @@
 """The commands of the systemd units work with the files that the documented commands install."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

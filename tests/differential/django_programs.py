@@ -4,8 +4,6 @@
 ``transaction.atomic`` is always Django's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

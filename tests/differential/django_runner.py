@@ -4,8 +4,6 @@ Django's settings are global, so test_django.py starts this module once per driv
 the driver, the DATABASES setting, the extras, and whether there are nodes.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -4,8 +4,6 @@ A program is a coroutine that takes a ``Db`` and returns what it has observed. O
 suspends. Where it awaits ``db.extra()``, the raftcoord run adds its steps, tasks, messages and other branches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

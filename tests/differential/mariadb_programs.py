@@ -1,7 +1,5 @@
 """Programs for MariaDB, MySQL and their drivers. A program whose name ends with ``_error`` must raise an exception."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from datetime import date
 from decimal import Decimal

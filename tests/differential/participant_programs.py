@@ -1,7 +1,5 @@
 """A participant's functions, which are correct if each call has its own transaction on a plain connection."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import suppress
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Programs for PostgreSQL and its drivers. A program whose name ends with ``_error`` must raise an exception."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Collection
@@ -9,7 +7,6 @@ from decimal import Decimal
 from typing import Any
 
 import psycopg
-import pytest
 
 from raftcoord import Aborted, LocalProtocolError
 from tests.databases.connections import import_or_skip, maybe_await
@@ -36,11 +33,6 @@ LISTED = {
 }
 _WRITES = {"key", "step", "task", "message"}
 _PSYCOPG_VERSION = tuple(map(int, psycopg.__version__.split(".")[:3]))
-
-
-def _require_psycopg_3_2(db: Db) -> None:
-    if str(db.driver) in PSYCOPG and _PSYCOPG_VERSION < (3, 2):
-        pytest.skip("NOT TESTED: programs that need psycopg 3.2")
 
 
 def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Observed, ours: Observed) -> bool:
@@ -436,7 +428,6 @@ async def finished_stream(db: Db) -> Any:
 
 @programs(*PSYCOPG)
 async def copy_in(db: Db) -> Any:
-    _require_psycopg_3_2(db)  # earlier versions replace an exception in the block with QueryCanceled
     async with entered((await db.cursor()).copy("COPY lines FROM STDIN")) as copy:
         await maybe_await(copy.write_row((1, 5)))
         await db.extra()
@@ -485,7 +476,6 @@ async def several_results(db: Db) -> Any:
 
 @programs(*PSYCOPG)
 async def factories_set_in_block(db: Db) -> Any:
-    _require_psycopg_3_2(db)
     conn, before = db.conn, (db.conn.row_factory, db.conn.cursor_factory)
     conn.row_factory = psycopg.rows.dict_row
     conn.cursor_factory = psycopg.AsyncRawCursor if db.driver.is_async else psycopg.RawCursor
@@ -496,7 +486,6 @@ async def factories_set_in_block(db: Db) -> Any:
 
 
 async def _replace_adapters(db: Db) -> None:
-    _require_psycopg_3_2(db)
     db.conn.adapters.register_loader("numeric", psycopg.types.numeric.FloatLoader)
     db.conn.adapters.register_dumper(dict, psycopg.types.json.JsonbDumper)
     db.conn.prepare_threshold = 0
@@ -517,7 +506,6 @@ async def notice_handler(db: Db) -> Any:
 
 
 async def _set_characteristics(db: Db) -> None:
-    _require_psycopg_3_2(db)
     if db.driver.name == "psycopg2":
         db.conn.set_session(isolation_level="SERIALIZABLE")
     else:

@@ -4,8 +4,6 @@ A program is a generator. Its transaction begins at the first ``yield`` and ends
 has an exception as its value, the transaction's block raises it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Programs for sqlite3 and aiosqlite. A program whose name ends with ``_error`` must raise an exception."""
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Awaitable, Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """A program observes the same in raftcoord's ``atomic`` as in Django's. The programs are in django_programs.py."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

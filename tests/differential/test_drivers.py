@@ -1,7 +1,5 @@
 """Programs observe the same in raftcoord's transaction as in the driver's own. See drivers.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

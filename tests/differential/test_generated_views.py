@@ -3,8 +3,6 @@
 ``python -m pytest -s -m nightly tests/differential/test_generated_views.py`` prints how many views have each result.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 from pathlib import Path

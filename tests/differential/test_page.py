@@ -1,7 +1,5 @@
 """The manual lists the silent differences that the differential tests accept, and none that they do not know."""
 
-from __future__ import annotations
-
 import ast
 import re
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Each program in sqlalchemy_programs.py observes the same in raftcoord's Session as in SQLAlchemy's."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import inspect

@@ -1,7 +1,5 @@
 """A project made by ``startproject``, with the guide's admin page and the tests of admin_suite.py."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

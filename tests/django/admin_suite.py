@@ -1,7 +1,5 @@
 """Tests of the admin's page for jobs. They run in the project of admin_site.py."""
 
-from __future__ import annotations
-
 import io
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each line of input is a key, TENANT/KEY, or a number of sessions, and gets one line of output.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A copy of the Django shop of docs/examples, whose commands run in their own processes."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -5,8 +5,6 @@ effect ("!") or refuse ("?"). A nested list is a savepoint that is rolled back. 
 undos of f and of the strict step g fail. Only r has no lookup.
 """
 
-from __future__ import annotations
-
 import random
 import unittest
 from collections.abc import Iterator

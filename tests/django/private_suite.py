@@ -1,7 +1,5 @@
 """The private and undocumented names that raftcoord needs from the frameworks. It runs like suite.py."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Django as a joined service, and as its caller. It runs like suite.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tasks in transactions that Django has started. It runs like suite.py."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The page for jobs in Django's admin. admin_suite.py has the tests that run inside the project."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

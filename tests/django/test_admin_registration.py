@@ -1,7 +1,5 @@
 """Django's admin imports raftcoord's admin module. That changes nothing unless the project registers the page."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.new_process import NewProcess

@@ -1,7 +1,5 @@
 """Tests of the Django app in the example shop. Django's settings are global, so each test uses a subprocess."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A Django site next to processes of the previous release, and behind PgBouncer."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

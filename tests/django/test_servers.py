@@ -1,7 +1,5 @@
 """The worker starts and stops with a web server, and does not start in a migration or a shell."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

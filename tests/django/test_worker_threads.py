@@ -1,7 +1,5 @@
 """How many tasks a Django process runs at a time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ fetches the source distributions. The arguments name the suites, and the default
 difference has a reason, 1 one has none, 2 wrong usage, 5 a source distribution is not available.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ The arguments are the mode, the file and the test labels. The replacement applie
 ORM and the admin. Django's test framework and migrations keep their own ``atomic``.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Tests of what surrounds a decorated view: decorators, callers, error responses and retries. It runs like suite.py."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from contextlib import suppress

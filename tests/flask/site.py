@@ -1,7 +1,5 @@
 """A shop with an application factory, and a hook that loads the user."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A commit listener receives the events that a related object collects before and after a view's ``commit()``."""
 
-from __future__ import annotations
-
 import sys
 from itertools import pairwise
 from pathlib import Path

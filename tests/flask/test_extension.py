@@ -1,7 +1,5 @@
 """The extension's settings, workers and commands, and the pages that it must leave alone."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A request's response, rows, steps and tasks agree, even if the view rolls back or omits a commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Ordinary Flask code in views with ``raft.atomic``."""
 
-from __future__ import annotations
-
 import io
 import re
 import threading

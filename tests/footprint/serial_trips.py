@@ -1,7 +1,5 @@
 """Counts serial round trips: those to several databases count once if the client overlaps them."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

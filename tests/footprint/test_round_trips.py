@@ -3,8 +3,6 @@
 The counts include connecting and the application's statement in each database, but not the request to the nodes.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Hypothesis strategies for the bytes that a client sends to a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Damaged database files, and the steps of a snapshot transfer."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from tests.fuzz.shapes import altered, ints, values

@@ -3,8 +3,6 @@
 Valid timeouts are shortened, so that a thousand requests take minutes. Invalid values stay invalid.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from typing import Any

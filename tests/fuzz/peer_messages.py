@@ -1,7 +1,5 @@
 """Hypothesis strategies for the messages between nodes."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from hypothesis import strategies as st

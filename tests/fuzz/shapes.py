@@ -3,8 +3,6 @@
 Mutated valid input gets past the first validation check, which random input rarely does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, get_args, get_origin, get_type_hints
 

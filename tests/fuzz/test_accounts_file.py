@@ -3,8 +3,6 @@
 An account's amount bears no checksum (other programs read the file): it may have any value that an account can hold.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import tempfile

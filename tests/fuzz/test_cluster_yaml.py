@@ -1,7 +1,5 @@
 """cluster.yaml: any text is a Config, or one ConfigError that names the line."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Iterator

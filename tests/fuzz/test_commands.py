@@ -1,7 +1,5 @@
 """A log entry either decodes exactly, or halts the node and is rejected when a peer sends it."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

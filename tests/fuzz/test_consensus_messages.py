@@ -4,8 +4,6 @@ The only exceptions are well-formed messages that violate Raft. DOCUMENTED lists
 them protect committed entries.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any, Final
 

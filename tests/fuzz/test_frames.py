@@ -1,7 +1,5 @@
 """A byte stream decodes to the same messages and error however it is split into chunks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import given

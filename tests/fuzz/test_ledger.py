@@ -1,7 +1,5 @@
 """The ledger applies any decodable command, with the same result regardless of flushes and evictions."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import closing
 from itertools import chain

@@ -3,8 +3,6 @@
 A refusal raises CorruptionError, ConfigError or StorageError, and leaves the files unchanged.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import tempfile

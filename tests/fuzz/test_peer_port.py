@@ -4,8 +4,6 @@ The node rejects them, disconnects, or halts on a documented Raft violation (tes
 halted, it still accepts the next valid peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

@@ -3,8 +3,6 @@
 A bug in the node would reach the event loop's exception handler and fail these tests (memory.run).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """A ticket or receipt header is accepted only in its canonical form."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

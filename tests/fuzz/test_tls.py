@@ -1,7 +1,5 @@
 """Garbage sent to a TLS port, before, during or after the handshake, closes at most its own connection."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

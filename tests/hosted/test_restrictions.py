@@ -1,7 +1,5 @@
 """The restrictions of hosted databases, imitated on local servers. Each ends in working orders, or in a remedy."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

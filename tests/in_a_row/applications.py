@@ -1,7 +1,5 @@
 """Small applications with code around their transactions. Each writes to the table ``notes``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -5,8 +5,6 @@
 A thing is a transaction, job or command. Add one in ``list_things``, and it is paired with the others.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import multiprocessing

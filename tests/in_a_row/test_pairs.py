@@ -1,7 +1,5 @@
 """A transaction, job or command leaves nothing behind for the next one."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The same double clicks in each framework. Code before the view spends a credit, and the view makes a report."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

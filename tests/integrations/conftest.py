@@ -1,7 +1,5 @@
 """A shop for the tests of SQLAlchemy, and a site for those of Django."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the recipes of docs/guides/sqlalchemy.md as they are written."""
 
-from __future__ import annotations
-
 import importlib
 import re
 import sys

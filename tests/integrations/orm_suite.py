@@ -6,8 +6,6 @@ distribution of the installed version is fetched with pip, or taken from $SQLALC
 same results, 1 different results, 5 the source distribution is not available.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ a real node. If $RAFTCOORD_SUITE_HOME is the URL of the tests' database, each tr
 engine also gets a key and a task. Their number is written to the file $RAFTCOORD_SUITE_COUNT.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from pathlib import Path

@@ -2,8 +2,6 @@
 from outside.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

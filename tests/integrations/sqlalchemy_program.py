@@ -5,8 +5,6 @@ uses SQLAlchemy's Session(twophase=True), and STOP is one of PLAIN_STOPS. ``ours
 stopping.STOPS, or "flush" or "end".
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """For programs that are killed: stop a transaction before one of its steps, print that, and wait for kill -9."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each driver and framework retries a real conflict and a real deadlock. Django's test is among the release pairs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing

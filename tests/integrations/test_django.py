@@ -1,7 +1,5 @@
 """Django over two real databases: its state is correct, and results and hooks match the committed data."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """Blocks in Django's TestCase and TransactionTestCase, over two real databases."""
 
-from __future__ import annotations
-
 import contextlib
 import unittest
 

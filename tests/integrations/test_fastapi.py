@@ -1,7 +1,5 @@
 """A FastAPI application whose responses match the committed data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import httpx

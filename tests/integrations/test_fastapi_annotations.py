@@ -1,7 +1,5 @@
 """A FastAPI dependency shares the endpoint's session, even if an annotation names a class that is not imported."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

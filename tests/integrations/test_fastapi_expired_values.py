@@ -1,7 +1,5 @@
 """A listener for ``after_commit`` can read the objects that an endpoint has committed."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

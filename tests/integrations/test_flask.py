@@ -1,7 +1,5 @@
 """A Flask application whose responses match the committed data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs the manual's two-database framework examples in subprocesses, and checks the committed data."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sqlite3

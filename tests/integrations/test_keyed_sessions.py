@@ -1,7 +1,5 @@
 """When a keyed session connects, which errors it retries, and what tracers see."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -2,8 +2,6 @@
 clean or closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

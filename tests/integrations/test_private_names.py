@@ -1,7 +1,5 @@
 """The private names of SQLAlchemy and FastAPI exist, and only the listed files use them."""
 
-from __future__ import annotations
-
 import re
 from operator import attrgetter
 from pathlib import Path

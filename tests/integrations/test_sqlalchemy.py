@@ -1,7 +1,5 @@
 """The model of SQLAlchemy's tutorial over two real databases: both commit or none, and the session behaves as usual."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 from contextlib import closing

@@ -2,8 +2,6 @@
 in the pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import importlib.util

@@ -1,7 +1,5 @@
 """When a keyed session with a pool listener connects, and where its duplicates wait."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress

@@ -1,7 +1,5 @@
 """Isolation levels, and commits that the database refuses, in Session.run, FastAPI and Flask."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import AsyncIterator, Iterator
 from types import SimpleNamespace

@@ -2,8 +2,6 @@
 both atomically.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

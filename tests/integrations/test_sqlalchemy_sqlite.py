@@ -1,7 +1,5 @@
 """SQLite with SQLAlchemy: the file is frozen while it is prepared, and the pool gets its connection back unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

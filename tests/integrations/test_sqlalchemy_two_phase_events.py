@@ -1,7 +1,5 @@
 """A branch fires SQLAlchemy's two-phase events and its plain events."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any

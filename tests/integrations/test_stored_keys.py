@@ -4,8 +4,6 @@ stored_keys/ holds the tables that keyed_site.py left when it ran on the commit 
 df398f54-version-1.sql, that commit's migration did not run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

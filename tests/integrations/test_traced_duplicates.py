@@ -1,7 +1,5 @@
 """A double click on an engine that OpenTelemetry traces."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """The safeguards around a view keep its data correct, and report only real losses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

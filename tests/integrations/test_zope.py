@@ -1,7 +1,5 @@
 """A data manager for the package ``transaction``: one decision for all branches, always after every other vote."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Views that leave a task without a commit, or fail behind a login."""
 
-from __future__ import annotations
-
 import logging
 from logging.handlers import BufferingHandler
 from typing import Any

@@ -2,8 +2,6 @@
 the resolver.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 ``python -m tests.integrations.zope_program CLUSTER_YAML PG_URL MY_PORT MY_DATABASE STOP``.
 """
 
-from __future__ import annotations
-
 import sys
 
 import psycopg

@@ -1,7 +1,5 @@
 """The cause of an abort that is stored without one follows from its reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import AbortCause, Aborted, Outcome, TxId

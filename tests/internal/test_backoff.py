@@ -1,7 +1,5 @@
 """Exponential backoff."""
 
-from __future__ import annotations
-
 from raftcoord._internal.backoff import backoff
 
 

@@ -1,7 +1,5 @@
 """The log of a background process is bounded, and no line is lost in a rotation."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import logging

@@ -1,7 +1,5 @@
 """A thread that waits for another thread's event loop receives the error if its work cannot run there."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 tests/repo/test_readme.py runs the README on a real SQLite 3.34.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Other users can neither read nor lock the files of raftcoord."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

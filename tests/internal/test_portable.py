@@ -1,7 +1,5 @@
 """Windows and macOS, simulated by removing what Python lacks there."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import resource

@@ -1,7 +1,5 @@
 """The advice for a lossy Redis server depends on where its latest writes are."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord._internal.redis_durability import describe_redis_risk

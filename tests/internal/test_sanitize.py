@@ -1,7 +1,5 @@
 """Text from other programs takes one line of bounded length in a log, and its lines are rate-limited."""
 
-from __future__ import annotations
-
 import io
 import logging
 from contextlib import suppress

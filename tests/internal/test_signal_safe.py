@@ -1,7 +1,5 @@
 """Ctrl-C never leaves a lock held."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import signal

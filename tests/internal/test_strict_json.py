@@ -1,7 +1,5 @@
 """JSON from users keeps its numbers and keys, or is refused."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """The functions through which raftcoord calls the application's code."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

@@ -1,7 +1,5 @@
 """Untested versions are reported, and a missing private name is refused before any effect."""
 
-from __future__ import annotations
-
 import platform
 import runpy
 import tomllib
@@ -40,7 +38,7 @@ def test_installed_versions_are_in_range() -> None:
     assert not versions.find_untested()
 
 
-@pytest.mark.parametrize(("version", "count"), [("4.1.13", 1), ("4.2", 0), ("5.10.1", 0), ("6.2a1", 1), ("10.0", 1)])
+@pytest.mark.parametrize(("version", "count"), [("5.1.13", 1), ("5.2", 0), ("5.10.1", 0), ("6.2a1", 1), ("10.0", 1)])
 def test_doctor_reports_untested_version(
     version: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -50,7 +48,7 @@ def test_doctor_reports_untested_version(
     assert sum(f"Django {version} is" in row.what for row in run_checks(write_local_config(tmp_path, 1)).rows) == count
 
 
-@pytest.mark.parametrize(("version", "count"), [("3.11.0", 0), ("3.15.9+", 0), ("3.16.0a1", 1)])
+@pytest.mark.parametrize(("version", "count"), [("3.15.0", 0), ("3.15.9+", 0), ("3.16.0a1", 1)])
 def test_newer_python_is_untested(version: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "python_version", lambda: version)
     assert len(versions.find_untested("Python")) == count

@@ -1,7 +1,5 @@
 """A Celery application whose Django orders exceed their soft time limits. Its provider keeps its books in a file."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -8,8 +8,6 @@ A point is named by its place and its callers, so the name does not depend on ti
 is not interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib
@@ -102,7 +100,7 @@ class Interrupter:
             raise asyncio.CancelledError
 
     @types.coroutine
-    def follow(self, work: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
+    def follow(self, work: Coroutine[Any, Any, None]) -> Generator[Any, Any]:
         """Add the points of ``work``, which may run in another task than the one that is cancelled."""
         resume = functools.partial(work.send, None)
         while True:

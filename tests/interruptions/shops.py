@@ -3,8 +3,6 @@
 The shops keep their connections, as a server does, so that the next order gets what an interruption has left.
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Orders under a real Celery worker, whose soft time limits raise an exception from a signal handler."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

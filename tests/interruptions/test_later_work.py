@@ -1,7 +1,5 @@
 """An interrupted block leaves nothing behind for later work."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

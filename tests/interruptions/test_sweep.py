@@ -4,8 +4,6 @@ The sample depends on the seed and the names of the functions. A failure names i
 ``--match`` to ``python -m tests.interruptions.sweep``.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

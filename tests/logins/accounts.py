@@ -1,7 +1,5 @@
 """A database user whose password changes."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

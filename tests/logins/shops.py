@@ -1,7 +1,5 @@
 """One shop in each framework, which sells through two password rotations. Its arguments are those of ``main``."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

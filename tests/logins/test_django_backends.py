@@ -1,7 +1,5 @@
 """In Django, raftcoord's own connections get their login from the backend."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """raftcoord's own connections follow a password that changes, and never show it."""
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import sys

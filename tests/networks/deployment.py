@@ -5,8 +5,6 @@ To type the commands yourself, run ``python -m tests.networks.deployment NEW_DIR
 with an empty one, write its name to ``NEW_DIRECTORY/replace``. Ctrl-C or SIGTERM stops the hosts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ substitutes.sh replaces scp, sudo, the package installation and systemd. A servi
 hidden folders, environment and system call filter, and cannot write to /etc.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

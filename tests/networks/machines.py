@@ -7,10 +7,7 @@ have no netem.
 This needs root, and the programs in PACKAGES.
 """
 
-from __future__ import annotations
-
 import contextlib
-import ctypes
 import os
 import shutil
 import signal
@@ -192,8 +189,7 @@ class Machines:
 
 
 def _enter_namespace(namespace: IO[str]) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):  # os.setns needs Python 3.12
-        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+    os.setns(namespace)
 
 
 def _ip(*arguments: str) -> str:

@@ -1,7 +1,5 @@
 """Pays one cent per key until stdin has input. Each request is first added to rent.jsonl."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import select

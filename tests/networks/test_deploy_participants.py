@@ -1,7 +1,5 @@
 """The commands of "Deploy a cluster and participants" work on empty hosts. ``pytest -s`` prints a transcript."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ The databases and the web servers use Unix sockets, which every network namespac
 a load balancer. A shell function stands in for scp.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A cluster on separate simulated machines (machines.py) survives a lost machine and a lossy network."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The Kubernetes cluster.yaml on simulated machines: nodes find each other by name after an address change."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 Select one event with ``-m nightly -k lose_host``. ``pytest -s`` prints a transcript.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A shop with one database, for the cluster URL "none"."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """With RAFTCOORD_URL=none, one database commits everything, and whatever needs a decision is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """A Django project with RAFTCOORD["URL"] = "none"."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Keys and pending jobs are kept when the cluster URL changes to or from "none"."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The loop has a virtual clock and connections in memory. A module with threads, o
 ``REAL_TIME = True``. So does a single test, as an attribute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Decisions that a test appends to the log."""
 
-from __future__ import annotations
-
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.types import TxId, Verdict
 

@@ -1,7 +1,5 @@
 """A node with an HTTP port, and an HTTP client for it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@
 test lets it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

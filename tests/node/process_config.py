@@ -1,7 +1,5 @@
 """The cluster.yaml of a node that runs as a process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

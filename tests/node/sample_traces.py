@@ -1,7 +1,5 @@
 """Sample traces of a transaction, for the tests of ``why``."""
 
-from __future__ import annotations
-
 from raftcoord.api.explain import Why
 from raftcoord.api.tracing import StepKind, Trace, TraceStep
 from raftcoord.types import State

@@ -1,7 +1,5 @@
 """A participant name is bound to the first state that connects, until an operator replaces the binding."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Nine mistakes by which a coordinator breaks atomicity. Each test shows that a node avoids one of them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The audit log attributes each action to the operator who performed it, not to those who repeat it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

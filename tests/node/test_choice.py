@@ -1,7 +1,5 @@
 """Which instance of a participant gets the requests if instances fail, hang or are slow. The time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A node limits what one client has open, and outcome queries are answered at any load."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

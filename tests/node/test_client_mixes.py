@@ -1,7 +1,5 @@
 """Small clients commit, and fleets and jobs keep their rate, among other clients. See ``tests/node/mixes``."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.node.mixes.generator import Mix, Program, Service, generate

@@ -1,7 +1,5 @@
 """A node names each prepare's client to the participant, and keeps a batch job from filling the way there."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An operator can close a lost branch. If the branch returns anyway, it still gets its outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

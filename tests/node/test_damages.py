@@ -1,7 +1,5 @@
 """Damage is recorded, listed and acknowledged. It is never hidden and does not block other transactions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The dashboard in a real browser, if one is installed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

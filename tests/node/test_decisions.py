@@ -1,7 +1,5 @@
 """Requests for a decision get the same answers whether they arrive together or one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

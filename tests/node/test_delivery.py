@@ -1,7 +1,5 @@
 """An outcome is redelivered until it is acknowledged, and no other response counts as an acknowledgement."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

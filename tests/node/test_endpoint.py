@@ -1,7 +1,5 @@
 """Any Endpoint implementation can serve a branch, even without a connection."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The events that observers receive, from a submit to its last acknowledgement."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A prepare request moves to another instance if the first one stops, disconnects or reports an outage."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node has a handler for every operation of the table. A new operation needs only an entry there and a handler."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, NamedTuple
 
 import pytest

@@ -4,8 +4,6 @@ The bounds are far above what is measured (a few MB, ten lines) and far below wh
 thousands of lines, no decision for a minute).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

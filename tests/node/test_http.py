@@ -1,7 +1,5 @@
 """The HTTP port: operations as JSON, health checks, metrics and rejected requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A client receives the same response however the network splits its request, even while it is still sending."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

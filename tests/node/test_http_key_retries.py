@@ -1,7 +1,5 @@
 """The HTTP port retries a request that has a key, but not one that has a txid."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.rpc.codes import OVERLOADED, RpcError

@@ -1,7 +1,5 @@
 """Outcomes as server-sent events, and the HTTP port's protection against misbehaving local clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

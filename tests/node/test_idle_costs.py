@@ -1,7 +1,5 @@
 """Idle instances and clients add no Python calls to a transaction."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

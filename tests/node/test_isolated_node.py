@@ -1,7 +1,5 @@
 """Clients whose node loses its peers, but still responds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

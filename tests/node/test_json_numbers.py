@@ -1,7 +1,5 @@
 """Over HTTP, 5.0 is accepted for an integer parameter, even inside a list."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord import LocalProtocolError, TxId

@@ -1,7 +1,5 @@
 """A key alone commits once and returns its results, at any node. The ledger refuses it if it may have lost the key."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A node that cannot accept connections says so in a few lines."""
 
-from __future__ import annotations
-
 import resource
 import socket
 from pathlib import Path

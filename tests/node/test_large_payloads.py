@@ -1,7 +1,5 @@
 """Large payloads for a participant that pauses take a bounded amount of memory, and abort nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

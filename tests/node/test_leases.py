@@ -1,7 +1,5 @@
 """The leader expires unrenewed leases through the log, and never early. A new leader restarts their timers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

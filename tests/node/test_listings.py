@@ -1,7 +1,5 @@
 """Listings are read page by page, round-robin, so that they do not delay decisions."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

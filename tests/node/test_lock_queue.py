@@ -1,7 +1,5 @@
 """A lock request gets its response before the client's timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

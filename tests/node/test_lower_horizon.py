@@ -1,7 +1,5 @@
 """Lowering a horizon that was moved into the future: who may do it, when, and how far."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The oldest open transactions are found however many are open."""
 
-from __future__ import annotations
-
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.overdue import find_late_decisions
 from raftcoord.types import TxId, Verdict

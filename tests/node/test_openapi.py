@@ -1,7 +1,5 @@
 """A node's real responses match its OpenAPI document, and the document suits client generators."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Iterator

@@ -4,8 +4,6 @@ The simulator uses raftcoord's own well-behaved participants. These ones fail af
 late, and several programs reuse one txid. Every transaction must still have one outcome, and every lock one holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

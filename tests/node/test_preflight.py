@@ -1,7 +1,5 @@
 """Machine checks that prevent a node from starting."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -2,8 +2,6 @@
 no traceback.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

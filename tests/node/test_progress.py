@@ -1,7 +1,5 @@
 """A slow startup reports its progress, and stays silent while it makes none."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The leader delivers decisions that are not complete, including those of an earlier leader."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A real client retries and repeats submits at real nodes. The clock is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

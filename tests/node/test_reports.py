@@ -1,7 +1,5 @@
 """How a node stores the reports of resolvers and participants."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

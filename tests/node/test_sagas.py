@@ -1,7 +1,5 @@
 """End-to-end sagas with a real node, frames and ledger. The test controls only the order of events."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

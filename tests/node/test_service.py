@@ -1,7 +1,5 @@
 """The client port: responses and errors. A refused request changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Picking a participant session, and waiting for one to connect."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

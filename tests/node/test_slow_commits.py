@@ -1,7 +1,5 @@
 """A node's background work finishes when every commit takes longer than the node's timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A planned stop loses no submit."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftcoord.node.node import DRAIN_TIMEOUT_S

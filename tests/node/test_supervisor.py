@@ -1,7 +1,5 @@
 """A node's notifications to systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

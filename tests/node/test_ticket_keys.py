@@ -1,7 +1,5 @@
 """Every node has the keys for tickets. They are secret, and they expire without a wall clock."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

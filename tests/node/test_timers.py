@@ -1,7 +1,5 @@
 """Many deadlines on one timer."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node's in-memory history of recent transactions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftcoord.api.tracing import StepKind

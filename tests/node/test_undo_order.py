@@ -1,7 +1,5 @@
 """A saga's undos keep their reverse order on every path by which a step can receive an abort."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

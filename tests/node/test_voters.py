@@ -1,7 +1,5 @@
 """A node finds the instance that voted, and gives the outcome to another only if the voter cannot finish."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Collection, Sequence

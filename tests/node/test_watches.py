@@ -1,7 +1,5 @@
 """Watchers at any node receive outcomes as they are recorded, and are notified of gaps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Orders for the tutorial's shop, whose web servers listen on Unix sockets."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A cluster that has grown from the shop's local node. It is built once, and each test gets a copy of its files."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The commands that the manual tells an operator to run."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.pages import section

@@ -4,8 +4,6 @@ The operator knows only which hosts and disks are lost. Every recommended ``rest
 run, whatever condition the text attaches to it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

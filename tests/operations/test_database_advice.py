@@ -1,7 +1,5 @@
 """Advice about SQL databases is taken from the real message and followed on a database that has data."""
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """The manual's steps for moves and upgrades keep the cluster, its decisions and the application."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 The test stands in for sudo and scp, and runs the command of the systemd unit itself. ``pytest -s`` prints a transcript.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import ssl

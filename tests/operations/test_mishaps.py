@@ -1,7 +1,5 @@
 """After each mishap, the recommended commands lead to a healthy cluster."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The advice for a local node keeps the orders in its two databases."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """The SQL of docs/operations/remove.md restores each database to its state before raftcoord."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

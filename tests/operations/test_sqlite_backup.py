@@ -1,7 +1,5 @@
 """The manual's commands copy and restore the SQLite file of a participant that was killed."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -7,8 +7,6 @@ broker. Killed in turn are the program, the relay, the database server and the b
 every message, those of each customer in their order. Repeated messages are counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

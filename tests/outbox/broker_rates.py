@@ -3,8 +3,6 @@
 python -m tests.outbox.broker_rates [--broker Kafka] --messages 20k --messages 200k
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import tempfile

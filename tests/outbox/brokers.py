@@ -3,8 +3,6 @@
 They can be killed and started again. ``messages`` reads everything that a broker has stored for a topic, in its order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -8,8 +8,6 @@ relay, the shop, the leader, another node, the resolver and both database server
 in the account, in the orders and at the shop, and the shop must have got the messages of each customer in order.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3
@@ -55,7 +53,7 @@ def sell(directory: Path) -> None:
                         put(ledger, "orders", name, {"n": number, "cents": cents})
                         with orders.cursor() as cursor:
                             cursor.execute("INSERT INTO orders VALUES (%s, %s, %s)", (name, number, cents))
-            except (RaftcoordError, psycopg.Error, pymysql.Error, OSError):
+            except RaftcoordError, psycopg.Error, pymysql.Error, OSError:
                 time.sleep(0.05)
 
 

@@ -1,7 +1,5 @@
 """A database with an outbox, and a connection to it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from contextlib import closing, suppress

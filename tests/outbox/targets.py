@@ -1,7 +1,5 @@
 """Targets for tests of the outbox: one in memory, and an HTTP server."""
 
-from __future__ import annotations
-
 import json
 import threading
 import uuid

@@ -1,7 +1,5 @@
 """The adapters of the outbox with a real web server and a real Redis."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import shutil

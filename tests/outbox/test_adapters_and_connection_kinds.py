@@ -1,7 +1,5 @@
 """The outbox with asynchronous adapters, connections of the wrong kind, and errors other than a missing table."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import threading

@@ -1,7 +1,5 @@
 """The adapters follow the failovers of real brokers, and replace silent connections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from typing import Any

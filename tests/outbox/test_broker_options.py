@@ -1,7 +1,5 @@
 """Credentials and options of real brokers, and the causes that the adapters report."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

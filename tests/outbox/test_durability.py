@@ -1,7 +1,5 @@
 """The relay reports a message as delivered only after its broker has stored it durably."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing

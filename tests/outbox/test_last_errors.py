@@ -1,7 +1,5 @@
 """The relay stores why messages wait, for health reports."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """While commits wait for a lost standby, a relay leaves one session on the server."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 

@@ -1,7 +1,5 @@
 """The outbox in each kind of database: messages belong to their transaction, and those of one key are sent in order."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import uuid

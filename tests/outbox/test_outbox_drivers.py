@@ -1,7 +1,5 @@
 """The outbox with every driver, and with SQLAlchemy and Django."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess

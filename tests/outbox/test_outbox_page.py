@@ -1,7 +1,5 @@
 """The manual's examples of `put` and of a custom target run."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import threading

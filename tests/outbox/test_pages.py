@@ -1,7 +1,5 @@
 """A held key causes no table scans, and skipping its messages hides no other message."""
 
-from __future__ import annotations
-
 import random
 import time
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """A participant sends mail as "Publish from a participant" in docs/reference/outbox.md describes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The relay slows down for a target in trouble, sends batches, and sends only while it has its lock."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

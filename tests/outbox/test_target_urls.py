@@ -1,7 +1,5 @@
 """URLs of brokers: lists of hosts, secrets, and options without effect."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Signatures, headers and Retry-After of webhooks."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -5,8 +5,6 @@ alice     a fraud check, which refuses every fifth order.
 review    the fraud check of slow orders. It votes only when the test lets it, so their branches stay prepared.
 """
 
-from __future__ import annotations
-
 import itertools
 import shlex
 import threading

@@ -5,8 +5,6 @@ functions. The arguments are the kind of participant and the way to run it, and 
 file ``fail.FEE`` or ``outage.FEE`` exists, that version cannot confirm.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

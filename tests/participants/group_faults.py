@@ -1,7 +1,5 @@
 """A participant whose functions misbehave alone, and at each position of a group."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A participant and a saga step whose tables have an immediate and a deferred foreign key. Only seat 1 exists."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.participants.database import DatabaseParticipant

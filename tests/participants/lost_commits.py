@@ -1,7 +1,5 @@
 """Tests of lost commits that the participants of Redis and MongoDB share."""
 
-from __future__ import annotations
-
 import abc
 import time
 from collections.abc import Callable

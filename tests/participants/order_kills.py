@@ -8,8 +8,6 @@ parcel, and store the order with the number of the parcel in MariaDB. The script
 must be paid once and have one parcel, and no other parcel may have been sent.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil
@@ -55,7 +53,7 @@ def order(directory: Path) -> None:
                             parcel = tx.call("stock", {"name": "tea", "amount": 1})["parcel"]
                             with orders.cursor() as cursor:
                                 cursor.execute("INSERT INTO orders VALUES (%s, %s, %s)", (parcel, account, cents))
-            except (RaftcoordError, psycopg.Error, pymysql.Error, OSError):
+            except RaftcoordError, psycopg.Error, pymysql.Error, OSError:
                 time.sleep(0.05)
 
 

@@ -1,7 +1,5 @@
 """Run the SQLite participant as a process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

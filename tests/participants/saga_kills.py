@@ -8,8 +8,6 @@ The script kills each of them, the leader and another node. At the end it asks f
 committed saga must be done once in all four places, and an aborted one in none.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable

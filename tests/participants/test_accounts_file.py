@@ -1,7 +1,5 @@
 """A damaged file, or one of another program, is refused and not changed."""
 
-from __future__ import annotations
-
 import gc
 import sqlite3
 import warnings

@@ -1,7 +1,5 @@
 """Only one process at a time can use a file of accounts, whatever path it uses."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

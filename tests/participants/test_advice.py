@@ -1,7 +1,5 @@
 """A participant with data keeps it when its operator follows the errors."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

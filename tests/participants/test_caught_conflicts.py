@@ -1,7 +1,5 @@
 """A function is retried after raftcoord's lock timeout or a rollback by the server, whatever it does with the error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from typing import Any

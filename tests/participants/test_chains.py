@@ -1,7 +1,5 @@
 """The COMMIT of a queued request carries the first round trip of the next, and each keeps its own transaction."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress

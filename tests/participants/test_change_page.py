@@ -1,7 +1,5 @@
 """The recipes of "Change a participant" keep the sums exact under traffic. ``pytest -s`` prints the sums."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """A stored value is never dropped after a deploy or a rollback. See ``tests/participants/changes``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field, make_dataclass

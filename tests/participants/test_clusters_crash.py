@@ -1,7 +1,5 @@
 """Two clusters pay from one bank into one ledger, while the participants and a node are killed."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

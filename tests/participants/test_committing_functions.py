@@ -1,7 +1,5 @@
 """A function that commits in SQL is not called again. Its later writes can be lost, so it gets an error in the log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """``configure=`` receives each new connection, and cannot weaken a vote."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path

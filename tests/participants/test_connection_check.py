@@ -1,7 +1,5 @@
 """A participant detects that a new connection has reached another database, or an older state of its own."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import closing

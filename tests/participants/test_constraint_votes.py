@@ -1,7 +1,5 @@
 """A deferred constraint gives the same vote as an immediate one."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A participant's process that is started before its database."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """An asynchronous function is cancelled at its deadline, with every kind of participant."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

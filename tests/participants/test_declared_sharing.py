@@ -1,7 +1,5 @@
 """In PostgreSQL, requests share a transaction only if their class declares it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The participant of "Deploy a cluster and participants" keeps the money exact, on PostgreSQL and on SQLite."""
 
-from __future__ import annotations
-
 import random
 import re
 import subprocess

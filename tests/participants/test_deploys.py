@@ -1,7 +1,5 @@
 """The instance that voted finishes the branch, so a graceful deploy that adds a fee keeps the money exact."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import sqlite3

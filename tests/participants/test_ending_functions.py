@@ -1,7 +1,5 @@
 """A function cannot commit or roll back through its connection. On SQLite, ``with connection:`` is a savepoint."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

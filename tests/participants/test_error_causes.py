@@ -1,7 +1,5 @@
 """A failed request or start reports the database's real error, and does not outlast its cause."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each row of the guide's "Everyday tasks" is true."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

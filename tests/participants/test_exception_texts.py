@@ -1,7 +1,5 @@
 """The secrets in the errors of HTTP libraries stay in the process that raised them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

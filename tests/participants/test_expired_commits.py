@@ -1,7 +1,5 @@
 """A participant that starts after more than a week acknowledges its last commits."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

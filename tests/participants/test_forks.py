@@ -1,7 +1,5 @@
 """A SQLite participant that is created before a fork keeps the commits that its child acknowledges."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sqlite3

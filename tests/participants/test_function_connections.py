@@ -1,7 +1,5 @@
 """Participants work with mysql-connector's C extension, and report a function that has committed."""
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from contextlib import closing

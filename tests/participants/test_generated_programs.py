@@ -1,7 +1,5 @@
 """A seeded sample of the programs in tests/participants/generated."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The few branches that ``StoreHistory`` expects reveal the loss of any vote."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """An instance that inherits many failing confirms, as after a restart, serves new transactions first."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

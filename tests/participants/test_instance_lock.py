@@ -1,7 +1,5 @@
 """The instances of a SQL participant run one function at a time, unless its class declares that it locks its rows."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

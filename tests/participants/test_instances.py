@@ -1,7 +1,5 @@
 """Several instances of a participant: one stops or loses its store, and no request is lost."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator

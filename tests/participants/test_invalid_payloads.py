@@ -1,7 +1,5 @@
 """A participant logs and counts the payloads that do not fit its class."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """In MariaDB and MySQL, a participant's functions run at the isolation level that the user has chosen."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 from urllib.parse import quote, urlsplit

@@ -1,7 +1,5 @@
 """A large payload keeps its generated values without a look at the state of every other value."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any

@@ -1,7 +1,5 @@
 """A lone request writes its branch's row without a lookup, while other instances and the pruning change the table."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """A long list of simple instances is read, stored and restored in bulk, with the same results as item by item."""
 
-from __future__ import annotations
-
 import cProfile
 import dataclasses
 import pstats

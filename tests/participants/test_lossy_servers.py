@@ -1,7 +1,5 @@
 """A SQL participant refuses new votes while its server's settings can lose commits, unless it accepts the risk."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

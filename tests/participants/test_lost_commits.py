@@ -3,8 +3,6 @@
 store_events/ runs the common events on every store. These are the rarer paths through the worker and the node.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """After a migration, a participant recovers as quickly as a plain psycopg connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from typing import Any

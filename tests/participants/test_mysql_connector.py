@@ -1,7 +1,5 @@
 """Participants that use mysql-connector can run statements that have several results."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any

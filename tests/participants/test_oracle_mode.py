@@ -1,7 +1,5 @@
 """Participants work in MariaDB's sql_mode=ORACLE, where BEGIN starts a block instead of a transaction."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

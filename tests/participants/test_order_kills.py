@@ -1,7 +1,5 @@
 """A transaction over databases and a service survives some kills of each process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A participant waits out an outage of its store, whichever method meets it."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Only a payload class without any code of the user may be validated before the previous request has committed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import Enum

@@ -1,7 +1,5 @@
 """``serve`` reports readiness and applies the log variables. The application's own log handlers take precedence."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os

@@ -1,7 +1,5 @@
 """A participant whose class is refused stops the program's start, even if a background thread creates it."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, make_dataclass
 from pathlib import Path

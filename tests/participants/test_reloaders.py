@@ -1,7 +1,5 @@
 """The parent process of a development server's reloader leaves its participant to the server process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The saga guide's remote steps work with an asynchronous client, and with Django's models after a lost connection."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

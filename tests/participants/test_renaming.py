@@ -1,7 +1,5 @@
 """A renamed participant keeps its committed branches, and a served name can differ from the stored one."""
 
-from __future__ import annotations
-
 import logging
 from logging.handlers import BufferingHandler
 from pathlib import Path

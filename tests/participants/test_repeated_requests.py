@@ -1,7 +1,5 @@
 """A finished branch never runs again, even if the clock was set back or its record was deleted."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Threads that have enough queued requests pass on their replies together, and no reply is left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The advice about a participant's lossy settings and publications works, and the audit warns of both."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """After the deletions of "Copy a database to staging", a Redis or MongoDB store is new to every cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """docs/examples/stock.mjs keeps its votes on a full disk, and survives broken requests."""
 
-from __future__ import annotations
-
 import json
 import resource
 import shutil

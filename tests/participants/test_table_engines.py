@@ -1,7 +1,5 @@
 """Tables without transactions stop a participant's start, unless its class declares them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clients take turns in the queue of every kind of participant."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -68,7 +68,7 @@ def test_no_vote_names_invalid_field(changes: dict[str, Any], words: str) -> Non
 @dataclass
 class Part:
     name: str
-    parts: list["Part"] = field(default_factory=list)
+    parts: list[Part] = field(default_factory=list)
 
 
 def test_recursive_types_are_supported() -> None:

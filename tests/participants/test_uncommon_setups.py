@@ -1,7 +1,5 @@
 """Participants work with uncommon classes, privileges and pools."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

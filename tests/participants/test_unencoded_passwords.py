@@ -1,7 +1,5 @@
 """Messages omit the parts of an unencoded password that are mistaken for a host or an option."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -134,8 +134,8 @@ def test_aliases_and_fields_named_like_parts_of_a_schema_work() -> None:
 
 
 class Category(pydantic.BaseModel):
-    children: list["Category"] = []
-    label: "Label | None" = None
+    children: list[Category] = []
+    label: Label | None = None
 
 
 class Label(pydantic.BaseModel):
@@ -313,7 +313,7 @@ def test_unknown_key_next_to_an_alias_path_is_refused(extra: Any) -> None:
 
 class Folder(pydantic.BaseModel):
     name: str = ""
-    children: list["Folder"] = []
+    children: list[Folder] = []
 
     def __init__(self, **fields: Any) -> None:
         if "title" in fields:

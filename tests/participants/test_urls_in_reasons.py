@@ -1,7 +1,5 @@
 """An abort reason omits the URL's secrets for an unexpected exception. The text of a VoteNo is kept."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

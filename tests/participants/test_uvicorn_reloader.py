@@ -1,7 +1,5 @@
 """Under uvicorn's reloader, the server process serves a participant if it starts one, and otherwise the parent does."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A participant's request is one whole transaction in SQLite and MariaDB too."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

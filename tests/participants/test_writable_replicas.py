@@ -1,7 +1,5 @@
 """A writable server that follows another one postpones the commit of a branch that it lacks."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

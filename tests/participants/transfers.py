@@ -1,7 +1,5 @@
 """Two banks on a test cluster. The receiving bank's second phase fails until it is repaired."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A hotel whose functions lock no rows, and a race between two of its instances."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

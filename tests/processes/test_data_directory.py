@@ -1,7 +1,5 @@
 """A ledger that is moved, linked, copied or missing is never replaced by an empty one."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

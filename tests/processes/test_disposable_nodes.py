@@ -1,7 +1,5 @@
 """Several local nodes in the same databases, and passwords that change under a running resolver."""
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from collections.abc import Iterator

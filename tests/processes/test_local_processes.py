@@ -1,7 +1,5 @@
 """Processes are tracked by pid file, and an unrelated process that reuses a pid is never signalled."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

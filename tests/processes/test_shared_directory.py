@@ -1,7 +1,5 @@
 """Services that share the directory of a local node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A daemon stops at whichever moment the signal arrives."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

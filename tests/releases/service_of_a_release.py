@@ -5,8 +5,6 @@ call     makes one call for each way in which a call can end, and prints the res
 order    places an order for each port on its input, and prints the key id and the result
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from contextlib import closing, suppress

@@ -8,8 +8,6 @@
 It appends the provider's calls and the responses to the file ``books``, as lines of: role, event, key, value.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -1,7 +1,5 @@
 """The source code of a released commit."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess
@@ -45,7 +43,7 @@ def python_of(source: Path, *arguments: object, cwd: Path) -> dict[str, Any]:
 def _extract(revision: str, name: str, place: Path) -> None:
     try:
         packed = subprocess.run(["git", "-C", ROOT, "archive", revision, name], capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(MISSING_COMMITS)
     place.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", place], input=packed, check=True)

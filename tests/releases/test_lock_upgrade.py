@@ -1,7 +1,5 @@
 """Joined services keep their locks while a cluster of the previous release is upgraded from version 6 to 7."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 A process that is refused must show the remedy. The rules are in ``raftcoord/_internal/releases.py``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import subprocess

@@ -14,8 +14,6 @@ These parts do not run:
 - The reference, and the examples that no guide builds on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

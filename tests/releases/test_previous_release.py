@@ -1,7 +1,5 @@
 """This release finishes the work of the previous one, and the reverse. Their callers and services work together."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -6,8 +6,6 @@ pay        commits a transfer between the resources in cluster.yaml, and dies af
 relay      prints the messages in the outbox of the resource ``orders``, and whether the inbox has seen them
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

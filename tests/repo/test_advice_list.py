@@ -1,7 +1,5 @@
 """Every file that gives advice which could do harm is listed in tests/advice.md."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

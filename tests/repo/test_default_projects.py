@@ -1,7 +1,5 @@
 """The guides' code and install commands work in a project that has its framework's default settings."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Every code block in the docs is valid in the language that it names."""
 
-from __future__ import annotations
-
 import ast
 import configparser
 import json

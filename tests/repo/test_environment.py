@@ -1,7 +1,5 @@
 """scripts/environment installs packages with uv if possible, and with pip otherwise."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -32,7 +30,7 @@ def program(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
-@pytest.mark.parametrize(("version", "is_taken"), [((3, 10), False), ((3, 11), True), ((3, 99), True)])
+@pytest.mark.parametrize(("version", "is_taken"), [((3, 14), False), ((3, 15), True), ((3, 99), True)])
 def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int], is_taken: bool) -> None:
     python = tmp_path / "python"
     program(python, f'#!/bin/sh\nexec {quoted(sys.executable)} -c "import sys; sys.version_info = {version}; $2"\n')
@@ -44,9 +42,9 @@ def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int],
         env={**os.environ, "PYTHON": str(python)},
     )
     assert done.stdout.strip() == (str(python) if is_taken else "")
-    assert ("Python 3.11 or later is needed" in done.stderr) is not is_taken
+    assert ("Python 3.15 or later is needed" in done.stderr) is not is_taken
     allowed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"]
-    assert allowed == ">=3.11"
+    assert allowed == ">=3.15"
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """scripts/fleet.py measures a small fleet, whose submits all commit."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The programs in the guides print what the guides promise."""
 
-from __future__ import annotations
-
 import io
 import re
 import secrets

@@ -1,7 +1,5 @@
 """scripts/nightly counts its tests, names each failure, and ends in order."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path
@@ -130,4 +128,5 @@ def test_workflow_schedules_every_part_and_tests_oldest_and_newest_python() -> N
     jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]
     supported = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
     assert jobs["nightly"]["strategy"]["matrix"]["part"] == nightly.DEFAULT_PARTS
-    assert jobs["default"]["strategy"]["matrix"]["python"] == [supported[0], supported[-1]]
+    assert (ROOT / ".python-version").read_text().split() == supported
+    assert jobs["default"]["steps"][1]["with"] == {"python-version-file": ".python-version"}

@@ -1,7 +1,5 @@
 """The wheel and the source distribution are complete and can be installed, and the metadata matches the docs."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

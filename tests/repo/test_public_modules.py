@@ -1,7 +1,5 @@
 """The modules that programs may import declare their public names."""
 
-from __future__ import annotations
-
 import importlib
 import tomllib
 

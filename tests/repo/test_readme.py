@@ -1,7 +1,5 @@
 """The README's blocks run in order, in one shell, and print what the README shows."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A version tag publishes only after the tests have passed, and after an approval."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Any

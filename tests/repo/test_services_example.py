@@ -1,7 +1,5 @@
 """The example in docs/examples/services, and the protocol in docs/reference/tickets.md."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

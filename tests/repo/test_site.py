@@ -1,7 +1,5 @@
 """The manual builds as one site, without broken links or requests to other hosts."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The programs of the README and the main guides pass mypy and Pyright, and both checkers report mistakes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The tests of the resolver use the node and the banks of tests/databases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Servers whose commits wait for a standby, for the tests of the resolver, the worker and the relay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass

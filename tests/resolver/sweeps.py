@@ -1,7 +1,5 @@
 """A resolver whose sweeps are started by the test."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

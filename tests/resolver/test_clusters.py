@@ -1,7 +1,5 @@
 """One resolver process for several clusters that use the same database."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 The resolver waits for the end of that session, or ends it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import threading

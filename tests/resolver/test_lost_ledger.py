@@ -1,7 +1,5 @@
 """The prepared branches of a lost ledger: how they are reported, and the commands that finish them."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """While commits wait for a lost standby, the resolver leaves one session on the server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Every monitoring view shows the unfinished work of processes that fail and are then killed."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """The resolvers of web processes pause while two others serve their database."""
 
-from __future__ import annotations
-
 import random
 from contextlib import ExitStack
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The resolver leaves a slow transaction alone while its application is alive, and finishes it after a crash."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """With a synchronous standby, prepared branches and acknowledged commits survive a failover."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager

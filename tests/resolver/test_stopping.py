@@ -1,7 +1,5 @@
 """A stopping process waits for prepared branches, but not for another resolver."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace

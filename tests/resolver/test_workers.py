@@ -1,7 +1,5 @@
 """A worker resolves its databases if cluster.yaml lists none, because no other resolver would."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A shop whose provider fails until the file ``repaired`` exists. As a program, it places one order and is killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

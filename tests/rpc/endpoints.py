@@ -95,7 +95,7 @@ class RawEnd:
         self.writer = writer
 
     @classmethod
-    async def open(cls, port: int) -> "RawEnd":
+    async def open(cls, port: int) -> RawEnd:
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     async def send(self, *parts: bytes) -> None:

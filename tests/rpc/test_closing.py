@@ -1,7 +1,5 @@
 """A port that is closed while others dial it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

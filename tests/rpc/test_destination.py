@@ -1,7 +1,5 @@
 """Connecting by host name, with slow or failing lookups and unreachable addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

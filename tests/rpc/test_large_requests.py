@@ -1,7 +1,5 @@
 """Large requests wait or are refused without effect. They do not close their connection."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A port that many dialers reach at once serves its open connections, and the dialers back off."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Bind addresses for host names and for the wildcard address."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """A joined Django view with a lock and django-cachalot, over a SQLite file in the current directory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

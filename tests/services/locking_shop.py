@@ -1,7 +1,5 @@
 """Orders whose joined services take locks in various shapes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

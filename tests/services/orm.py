@@ -1,7 +1,5 @@
 """A cluster with the databases ``orders``, ``stock`` and ``points``, and SQLAlchemy sessions for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients and mocks for services without a framework."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from types import SimpleNamespace

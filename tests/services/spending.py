@@ -1,7 +1,5 @@
 """A joined service that writes to a bank."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any

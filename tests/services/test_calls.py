@@ -1,7 +1,5 @@
 """How a caller treats each HTTP library, and each kind of failed call."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """The event loop keeps running while an AsyncSession calls a joined service, or serves the call."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from typing import Any

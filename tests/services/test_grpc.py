@@ -1,7 +1,5 @@
 """The code of the gRPC guide, with a real server. Pickled namespaces replace the generated messages."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A lock that a joined service keeps excludes other transactions, but not its own."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Any

@@ -1,7 +1,5 @@
 """A late request does not prepare for a decided transaction, and a request that is on time sends no lookup."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import closing, suppress

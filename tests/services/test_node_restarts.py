@@ -1,7 +1,5 @@
 """A ticket stays valid when the node that issued its key restarts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """``Session.http`` and ``Session.run_joined``, with a Flask-SQLAlchemy service."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A caller signs only with a key that a newly started service can fetch, and that no backup contains."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import zipfile

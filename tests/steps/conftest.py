@@ -1,7 +1,5 @@
 """A shop whose home is each kind of database, with a SQLite file as the second resource."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """SQLAlchemy sessions over the databases of a Shop."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import httpx

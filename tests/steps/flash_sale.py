@@ -3,8 +3,6 @@
 python -m tests.steps.flash_sale RECIPE FRAMEWORK DATABASE_URL
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import multiprocessing

@@ -3,8 +3,6 @@
 Arguments: "django" or "client", the options as JSON, the resource's name and its URL.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -5,8 +5,6 @@
 The provider is a directory with one file for each charge, refund and mail, named by its idempotency key.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

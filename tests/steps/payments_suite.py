@@ -3,8 +3,6 @@
 No test requests ``raftcoord_django`` unless it uses the cluster, so the others depend on the manual's conftest.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

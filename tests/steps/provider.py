@@ -1,7 +1,5 @@
 """A card provider with idempotency keys, and the steps and tasks that call it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """A participant with one seat for each show."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients and connections for a home database ``orders`` and a second one, ``stock``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from typing import Any

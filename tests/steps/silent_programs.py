@@ -1,7 +1,5 @@
 """Programs that the servers' limits on silent sessions must not harm."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Values like those that providers' SDKs return."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

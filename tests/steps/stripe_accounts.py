@@ -1,7 +1,5 @@
 """The example's mock of Stripe, with a separate account for each API key."""
 
-from __future__ import annotations
-
 import runpy
 import threading
 from http.server import HTTPServer

@@ -1,7 +1,5 @@
 """Adopted sessions, the plain sessions that share their engines, and views that continue after a rollback."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from contextlib import suppress

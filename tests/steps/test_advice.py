@@ -1,7 +1,5 @@
 """The customer pays exactly for committed orders after an operator follows the advice for a held job."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import suppress

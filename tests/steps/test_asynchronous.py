@@ -1,7 +1,5 @@
 """Keys, steps and tasks with AsyncClient."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

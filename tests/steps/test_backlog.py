@@ -1,7 +1,5 @@
 """A fetch does not read the backlog, and a commit wakes the worker."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

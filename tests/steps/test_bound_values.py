@@ -1,7 +1,5 @@
 """Keys, arguments and results stay out of the SQL text that PostgreSQL and tracers receive."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Captured values hold the jobs that may belong to another account, and ``name=`` frees the others."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

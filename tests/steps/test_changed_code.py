@@ -1,7 +1,5 @@
 """A worker runs the function that was scheduled, with its values, after a crash or a deploy."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``raftcoord job``, ``txn why --key`` and ``raftcoord worker``."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

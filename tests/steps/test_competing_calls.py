@@ -1,7 +1,5 @@
 """A keyed call is declined because of a competitor, but not because of its duplicate."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Nothing outlives its transaction, with AsyncClient and with AsyncSession."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The connections and statements of a process, while it is idle and while the server is full."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Undos and tasks run with the tenant of their request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar

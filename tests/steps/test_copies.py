@@ -1,7 +1,5 @@
 """Jobs in a home database that was dumped, copied, moved, or restored to an earlier time."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

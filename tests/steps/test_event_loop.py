@@ -1,7 +1,5 @@
 """The event loop keeps running while an AsyncSession waits, and a cancelled wait leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """``raftcoord.fastapi.atomic`` and the header Idempotency-Key."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """In PostgreSQL, the insert of a request's first intent also detects the steps of earlier attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

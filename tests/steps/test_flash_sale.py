@@ -1,7 +1,5 @@
 """The code of flash-sale.md and its examples, with concurrent buyers and kill -9. flash_sale.py has the checks."""
 
-from __future__ import annotations
-
 import itertools
 import secrets
 import subprocess

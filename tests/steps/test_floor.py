@@ -1,7 +1,5 @@
 """A poll does not read the dead index entries of finished jobs, and still finds the rows that appear late."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing, nullcontext
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A keyed call succeeds while connections that are not enlisted fill the pooler."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

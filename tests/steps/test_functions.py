@@ -1,7 +1,5 @@
 """A job finds the function that was scheduled and gets its arguments, or the reason is reported."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import sys
@@ -336,7 +334,6 @@ def test_refused_option_covering_timeout_errors_warns_once(
         assert caplog.text.count(f"refused={kind.__name__} includes") == warnings, kind
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
 def test_annotations_can_name_undefined_class() -> None:
     names: dict[str, Any] = {}
     exec(compile("def pay(key, order: Order = 7): return order", "shop.py", "exec", dont_inherit=True), names)

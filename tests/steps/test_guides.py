@@ -1,7 +1,5 @@
 """Runs the checkout examples from the guides for steps, FastAPI, Flask and testing, as written."""
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What the resolver reads from each kind of home database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The choice of the home database, and its tables."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

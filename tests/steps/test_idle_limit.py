@@ -1,7 +1,5 @@
 """Server-side idle timeouts roll back the branches of a stalled application."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Jobs and commands leave no transaction, context variable or signal handler behind."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue

@@ -1,7 +1,5 @@
 """The cleaning between jobs frees their objects, and keeps what the program has set up."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

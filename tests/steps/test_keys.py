@@ -1,7 +1,5 @@
 """``run(work, key=...)`` commits once, and returns the same result to every repeat."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """kill -9 of a shop at each point of an order, with each kind of home database."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A running undo or task keeps its lease, and only the death of its process counts against it."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A commit in one database that loses its connection raises ConnectionLost, and a key makes the retry safe."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """While commits wait for a lost standby, a worker leaves a bounded number of sessions on the server."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """Creating and migrating the tables, with missing rights, open transactions and publications."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor

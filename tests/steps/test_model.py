@@ -4,8 +4,6 @@ It follows the four rules in raftcoord/steps/__init__.py, not the code. Each mov
 provider. Any actor can crash between two moves, and clocks are left out: a worker may try at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

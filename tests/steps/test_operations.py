@@ -1,7 +1,5 @@
 """A key belongs to one operation: a function's name, or the ``operation`` argument."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """An operator selects, shows, holds, releases and gives up many jobs."""
 
-from __future__ import annotations
-
 import json
 import sys
 from decimal import Decimal

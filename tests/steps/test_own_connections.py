@@ -1,7 +1,5 @@
 """raftcoord's own connections to the home: their settings, a switchover and a fork."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A job's identity does not depend on the private state of the raftcoord objects that its function has captured."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

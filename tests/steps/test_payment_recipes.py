@@ -1,7 +1,5 @@
 """The code of docs/guides/payments.md, in a Django project with PostgreSQL and Stripe's SDK."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tasks in SQLAlchemy's own sessions. The differential test covers every driver."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

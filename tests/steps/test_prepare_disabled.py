@@ -1,7 +1,5 @@
 """On a server that cannot prepare, a step is refused only if its transaction is certain to need a prepare."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A retry reuses a matching prefix of the earlier steps, and undoes the rest before its first new call."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

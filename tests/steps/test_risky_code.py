@@ -1,7 +1,5 @@
 """Application code that breaks a rule of the guide still loses no money."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """The scheduler's backoff, tested with a virtual clock."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Servers end silent sessions, and those limits end no slow program."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Functions, values and keys that look alike are not mistaken for each other."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass

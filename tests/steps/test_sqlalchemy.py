@@ -1,7 +1,5 @@
 """Keys, steps and tasks in a SQLAlchemy session."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """The statements of an order in PostgreSQL: their parameters, and what they leave behind in a pooler."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each transition, applied to a stored row in each state."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

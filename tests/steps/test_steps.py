@@ -1,7 +1,5 @@
 """A step's effect is kept if and only if its transaction commits."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A task can follow a stored procedure whose status is still unread."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 from urllib.parse import urlsplit

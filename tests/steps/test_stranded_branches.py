@@ -1,7 +1,5 @@
 """Undos and requests that wait for a prepared branch which no resolver finishes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """docs/examples/stripe_shop, with Stripe's SDK and the example's mock."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A SQLite home that is reached through a symbolic link."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

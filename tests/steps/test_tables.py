@@ -1,7 +1,5 @@
 """The statements on the tables for keys, steps and tasks."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tasks and messages follow a commit, and only a commit."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Undos against a provider that fails, lags and expires its keys."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from typing import Any

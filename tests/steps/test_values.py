@@ -1,7 +1,5 @@
 """Stored values keep their fields and types, or the loss is logged."""
 
-from __future__ import annotations
-
 import pickle
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A buyer who has waited for a row is not charged and refunded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

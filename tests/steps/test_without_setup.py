@@ -1,7 +1,5 @@
 """``Client.local`` needs no command before the first order, and one stock PostgreSQL is enough."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import subprocess

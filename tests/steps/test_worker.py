@@ -1,7 +1,5 @@
 """No function can stop the others, whether it hangs, fails or kills its process."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A step cannot write through its own transaction, because a retry that reuses its result would skip the write."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

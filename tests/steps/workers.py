@@ -1,7 +1,5 @@
 """Starts workers, fills their tables, and makes their functions wait."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Damage the files of a node, and check that they are refused."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

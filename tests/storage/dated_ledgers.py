@@ -1,7 +1,5 @@
 """Fills ledgers whose txids are dated in different ways, and counts decoded rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

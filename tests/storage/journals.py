@@ -1,7 +1,5 @@
 """Data directories whose journal has several segments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

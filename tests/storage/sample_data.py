@@ -1,7 +1,5 @@
 """Sample data and comparison helpers for the storage tests."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 from typing import Any

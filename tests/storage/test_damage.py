@@ -1,7 +1,5 @@
 """Corruption is either harmless, or is rejected with recovery advice and without modifying the files."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Storage errors are classified by code, not by text, and include advice."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from pathlib import Path

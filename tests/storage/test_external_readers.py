@@ -5,8 +5,6 @@ loses its locks when it closes any descriptor of the file. A participant did tha
 program had read its accounts, it wrote to a deleted file, and its prepared branches were lost after a kill.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

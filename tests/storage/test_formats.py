@@ -1,7 +1,5 @@
 """Format upgrades of node.db are atomic, and older releases reject newer formats."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ The first tests use only the journal, without real syncs: a crash is a write of 
 The later tests use a whole node.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Keys and results stay on disk as long as they are needed, and damage does not hide a key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

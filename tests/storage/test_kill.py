@@ -1,7 +1,5 @@
 """After kill -9 at any point, acknowledged writes are present and no write is partial."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

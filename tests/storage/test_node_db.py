@@ -1,7 +1,5 @@
 """NodeDb: writes are atomic, durable and visible to every reader."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Page checksums let a node skip the integrity check at startup. Losing them only costs time."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

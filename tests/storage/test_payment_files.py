@@ -36,7 +36,6 @@ def test_listing_of_a_file_is_fast(tmp_path: Path, dating: str) -> None:
 
 def test_listing_of_overlapping_groups_is_complete_and_fast(tmp_path: Path) -> None:
     with tarfile.open(Path(__file__).with_name("overlapping_groups.tar.gz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # missing before Python 3.11.4
         archive.extractall(tmp_path)
     expected = store(tmp_path / "reference", "one time")
     check_listing(tmp_path / "n1", expected)

@@ -4,8 +4,6 @@
 Of its log six entries are applied, with every kind of command in them, and two are not.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Operator mistakes and disk errors produce one clear error and lose no acknowledged data."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

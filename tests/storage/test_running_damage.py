@@ -1,7 +1,5 @@
 """A node whose node.db is damaged while it runs gives the right answer or an error, and never copies the damage."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """A snapshot either reproduces the ledger exactly, or is refused without changing anything."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import threading
@@ -145,7 +143,7 @@ def test_snapshot_damaged_at_source_is_refused_or_harmless(
         before = contents(follower)
         try:
             follower.install(path, info_of(path, info))
-        except (CorruptionError, ConfigError):
+        except CorruptionError, ConfigError:
             assert contents(follower) == before
             refused += 1
         else:

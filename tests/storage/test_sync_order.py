@@ -1,7 +1,5 @@
 """The order and the targets of syncs, renames and deletions, which decide what a power failure leaves."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The on-disk transaction history survives a kill, respects its size limit and never blocks the node."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from pathlib import Path

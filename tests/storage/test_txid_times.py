@@ -1,7 +1,5 @@
 """The work to read, copy and expire a ledger does not depend on how its txids are dated."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

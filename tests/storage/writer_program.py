@@ -3,8 +3,6 @@
 All data is derived from the log index, so a test can tell what must be stored. argv[2] seeds the write sizes.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """Runs programs and commands with the code of a commit."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

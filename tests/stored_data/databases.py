@@ -1,7 +1,5 @@
 """Loads a recorded database."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ A loaded database must look like the original after an upgrade, and not like a r
 column ``seal``, whose default gives the exact value, and it prepares the branch that was prepared in the original.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import closing

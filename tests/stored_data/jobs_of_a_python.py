@@ -7,8 +7,6 @@ Python 3.11 printed jobs-of-python-3.11.sql. Record it again after you change a 
 RAFTCOORD_URL=none.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from collections import Counter, OrderedDict

@@ -4,8 +4,6 @@ It writes the archives that README.md describes, unless they exist. It needs git
 MariaDB, Redis and MongoDB.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """Finds and unpacks the archives, and runs a node on their data."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tarfile

@@ -3,8 +3,6 @@
 All tests of one commit share a node, which runs on that commit's ledger.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

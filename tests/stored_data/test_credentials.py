@@ -1,7 +1,5 @@
 """The certificates, tokens and revocations that each commit has issued stay valid."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The node, the accounts file and the backup of each commit open, after one commit and one abort."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

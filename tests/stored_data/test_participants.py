@@ -1,7 +1,5 @@
 """The branches of participants and saga steps that each commit has left are finished once, with their values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The page with all commands, made from their help texts."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

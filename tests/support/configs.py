@@ -1,7 +1,5 @@
 """A cluster.yaml for one node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftcoord.config import Config

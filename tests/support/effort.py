@@ -7,8 +7,6 @@ RAFTCOORD_FUZZ_TIMES makes a nightly run shorter: 3 times as many examples as in
 times with 40.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

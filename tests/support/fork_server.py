@@ -9,8 +9,6 @@ process of a test with the marker ``real_start``, or of a run with ``--real-star
 concerns imports, the hash seed, starting, signals, daemons or upgrades.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import inspect

@@ -1,7 +1,5 @@
 """The server of fork_server.py. Its standard input is a socket, on which it receives requests and returns pids."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import gc

@@ -1,7 +1,5 @@
 """Fork in a test."""
 
-from __future__ import annotations
-
 import os
 import signal
 import warnings

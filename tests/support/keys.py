@@ -1,7 +1,5 @@
 """Idempotency keys for Django's views, which require a UUID from a caller who is not logged in."""
 
-from __future__ import annotations
-
 from uuid import NAMESPACE_URL, uuid5
 
 

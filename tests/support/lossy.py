@@ -1,7 +1,5 @@
 """Gives a running server a setting that can lose commits. Use a server that no other worker shares."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 

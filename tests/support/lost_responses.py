@@ -1,7 +1,5 @@
 """Loses a node's response to one kind of request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

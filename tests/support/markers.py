@@ -9,8 +9,6 @@ one piece, and files that share an expensive fixture can name one `xdist_group`.
 first, so that the last ones are short.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ What is written arrives in the pieces in which it was written, so that a test de
 of five seconds costs nothing. What the product leaves to the loop's exception handler - a bug - is kept in ``unseen``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future

@@ -2,8 +2,6 @@
 given at a start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ and result are JSON values, and an exception becomes "raises NAME". Each databas
 by the URL of a new ``Bank``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

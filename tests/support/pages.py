@@ -3,8 +3,6 @@
 Blocks, sections and tables are found on any page, so that pages can be renamed, merged and cut without changing tests.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Any, Final

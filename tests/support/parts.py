@@ -6,8 +6,6 @@ returns False, so each test is in exactly one part. The division does not depend
 A run that selects no tests runs the quick part. A path or an option such as ``-k`` selects from both parts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

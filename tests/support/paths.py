@@ -1,7 +1,5 @@
 """The root of the repository, and the environment for programs that import from ``tests``."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

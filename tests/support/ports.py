@@ -1,7 +1,5 @@
 """A port of 127.0.0.1 that refuses connections."""
 
-from __future__ import annotations
-
 import atexit
 import socket
 from typing import Final

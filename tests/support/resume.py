@@ -4,8 +4,6 @@ Each finished test appends a line with its outcome, seconds, name and reason for
 leaves out the tests whose last outcome is "passed".
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -7,8 +7,6 @@ A killed run leaves no server running: the system releases the locks of a killed
 the process that started it ends.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import subprocess

@@ -9,8 +9,6 @@ The real durations depend on which servers are installed. Some files are therefo
 each is run by the first worker that reaches it after its own files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Parse source files, and list their imports."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from functools import cache

@@ -6,8 +6,6 @@ with primary_and_standby() as pair:
     pair.fail_over()
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

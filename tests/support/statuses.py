@@ -1,7 +1,5 @@
 """Fields for the node statuses that tests write by hand."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 IDLE_NODE: Final[dict[str, Any]] = {

@@ -1,13 +1,8 @@
 """The settings that every run of pytest makes."""
 
-from __future__ import annotations
-
-import ast
-import gc
 import os
 import subprocess
 import sys
-import traceback
 from pathlib import Path
 
 import pytest
@@ -32,30 +27,6 @@ def test_no_terminal_width_is_inherited() -> None:
     """Otherwise a table would have other columns with several workers than with one."""
     program = "import os; assert 'COLUMNS' not in os.environ"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
-
-
-def test_ast_parse_succeeds_while_finalizer_formats_traceback() -> None:
-    """Python 3.11 fails at that if the garbage collector runs the finalizer in the middle of the parsing."""
-
-    class Garbage:
-        formatted = 0
-
-        def __init__(self) -> None:
-            self.cycle = self
-
-        def __del__(self) -> None:
-            try:
-                self.missing()  # type: ignore[attr-defined]
-            except AttributeError:
-                traceback.format_exc()
-                Garbage.formatted += 1
-
-    source = Path(ast.__file__).read_text("utf-8")
-    for _ in range(10):
-        Garbage()
-        assert ast.parse(source)
-    gc.collect()
-    assert Garbage.formatted == 10
 
 
 @pytest.mark.nightly

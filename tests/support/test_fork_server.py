@@ -1,7 +1,5 @@
 """A forked program observes the same as one that starts normally."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

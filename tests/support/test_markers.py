@@ -1,7 +1,5 @@
 """A slow test without a marker is reported, and tests with real clusters run one at a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

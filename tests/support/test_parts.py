@@ -1,7 +1,5 @@
 """Each default test is in exactly one part, and each command runs the parts that it should."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A resumed run repeats only the tests that have not passed."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest_plugins = ["pytester"]

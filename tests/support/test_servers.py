@@ -1,7 +1,5 @@
 """Workers that share database servers."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each file of tests is run by exactly one worker."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Waiting in tests ends with the condition, and its limit does not depend on how busy the machine is."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,24 +4,20 @@ The limit is for a condition that never holds, not for a slow machine: time in w
 a disk does not count. Linux measures that in /proc/pressure. Where it does not, real time counts.
 """
 
-from __future__ import annotations
-
 from asyncio import get_running_loop
 from asyncio import sleep as async_sleep
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable
 from pathlib import Path
 from time import monotonic, sleep  # by name: a test may replace those in the module `time`
-from typing import Final, TypeVar, cast
-
-Value = TypeVar("Value")
+from typing import Final, cast
 
 PRESSURE: Final = Path("/proc/pressure")
 COUNTED_AT_LEAST: Final = 0.1
 """The part of real time that counts in any case, so that each wait ends."""
 
 
-def until(condition: Callable[[], Value], what: str = "the condition", seconds: float = 30.0) -> Value:
+def until[Value](condition: Callable[[], Value], what: str = "the condition", seconds: float = 30.0) -> Value:
     """Call ``condition`` until it returns something true, and return that.
 
     An exception counts as false. Raises AssertionError with ``what`` and the last exception after ``seconds``.
@@ -39,7 +35,7 @@ def until(condition: Callable[[], Value], what: str = "the condition", seconds: 
         sleep(watch.pause_s())
 
 
-async def async_until(
+async def async_until[Value](
     condition: Callable[[], Awaitable[Value] | Value], what: str = "the condition", seconds: float = 30.0
 ) -> Value:
     """``until`` in an event loop, whose clock may be a virtual one. ``condition`` may return an awaitable."""
@@ -96,7 +92,7 @@ def stalled_s() -> float:
 def _pressure(path: Path) -> float:
     try:
         return int(path.read_text().partition("total=")[2].split()[0]) / 1e6
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0
 
 

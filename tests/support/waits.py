@@ -1,7 +1,5 @@
 """The fixture ``waits`` fails a test if raftcoord sleeps, or waits for another thread, in a running event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

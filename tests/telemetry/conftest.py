@@ -1,7 +1,5 @@
 """Coroutine tests run as they do in tests/node."""
 
-from __future__ import annotations
-
 from tests.node.conftest import pytest_pyfunc_call
 
 __all__ = ["pytest_pyfunc_call"]

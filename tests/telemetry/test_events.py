@@ -1,7 +1,5 @@
 """Observers get every event, and do not disturb what they observe."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """A participant's Prometheus metrics and their HTTP port."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A transaction's trace id is its txid, so clients and nodes join the trace without context propagation."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

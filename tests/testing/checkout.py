@@ -1,7 +1,5 @@
 """A shop over two banks. As a program, it kills itself at a failure point: FILE CONFIG ROLE POINT."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal

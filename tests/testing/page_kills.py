@@ -7,8 +7,6 @@ step, then before its second, and so on. After each kill it starts again and mus
 process, because starting Python would take most of the time.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """raftcoord.testing.cluster(): a real cluster in this process, whose decisions can be made to fail."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """The documented consumers process each message exactly once, and ``txid_for`` is stable."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the pytest plugin, run in a separate pytest process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A child that is forked next to a test cluster can use SQLite."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """The tutorial's crash test passes for its shop, and fails for typical mistakes."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A participant of one test leaves neither records nor connections for the next."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

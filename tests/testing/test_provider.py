@@ -1,7 +1,5 @@
 """The fake provider."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """``crash_test`` raises timeouts inside provider calls, and so finds wrong error handling."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import uuid

@@ -1,7 +1,5 @@
 """A participant that replaces another in the test cluster receives only the outcomes that were not applied."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """The programs in docs/reference/outcomes.md that wait for outcomes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

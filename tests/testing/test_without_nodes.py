@@ -1,7 +1,5 @@
 """With RAFTCOORD_URL=none, the test helpers start no node, and have the limits of production."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

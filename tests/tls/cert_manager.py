@@ -1,7 +1,5 @@
 """Certificates as cert-manager writes them, and directories as the kubelet mounts them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Coroutine tests, and an authority with credentials for every role."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

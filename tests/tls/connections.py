@@ -1,7 +1,5 @@
 """Connections to a node with TLS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -2,8 +2,6 @@
 off a process.
 """
 
-from __future__ import annotations
-
 import datetime
 from contextlib import suppress
 from itertools import count

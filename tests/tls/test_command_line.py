@@ -1,7 +1,5 @@
 """raftcoord certs, and the start of a cluster with TLS."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

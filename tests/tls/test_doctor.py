@@ -1,7 +1,5 @@
 """The doctor works on a machine that has only the certificate of its node, or no valid credentials."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

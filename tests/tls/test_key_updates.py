@@ -1,7 +1,5 @@
 """Endless key updates (RFC 8446 section 4.6.3), which cost the receiver much work for few bytes."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import ssl

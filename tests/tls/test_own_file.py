@@ -1,7 +1,5 @@
 """A cluster whose operator maintains cluster.yaml is not treated as one of invited nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

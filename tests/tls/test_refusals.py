@@ -1,7 +1,5 @@
 """Wrong certificates, tokens and protocols are refused, and both ends get the reason."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

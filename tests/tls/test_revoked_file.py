@@ -1,7 +1,5 @@
 """A line that an operator adds to ``revoked`` takes effect in upper and lower case."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftcoord.tls.authority import Authority

@@ -1,7 +1,5 @@
 """A connection ends when its credentials are revoked, removed or expired. Nothing is restarted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

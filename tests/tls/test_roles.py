@@ -1,7 +1,5 @@
 """The rights of each role for each operation, compared with docs/reference/roles.md."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

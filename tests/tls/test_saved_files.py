@@ -1,7 +1,5 @@
 """Certificates and tokens as editors save them and as people paste them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Credentials in the files of a Kubernetes TLS Secret."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 import sys

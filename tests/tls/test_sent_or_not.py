@@ -1,7 +1,5 @@
 """What a client reports about a request that the node may have received, if the connection is lost."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

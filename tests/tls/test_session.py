@@ -1,7 +1,5 @@
 """The limit for the size of a handshake applies only to the handshake."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

@@ -1,7 +1,5 @@
 """The procedures that withdraw credentials, with a node that does not share the admin directory."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil
@@ -73,7 +71,7 @@ class Site:
             try:
                 connection.request("GET", "/v1/node", headers=headers)
                 response = connection.getresponse()
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 return ""
             body = response.read().decode()
         return body if response.status == 200 else ""

@@ -1,7 +1,5 @@
 """A cluster with TLS, and credentials for the tests."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

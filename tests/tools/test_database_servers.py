@@ -1,7 +1,5 @@
 """The database servers for tests and the demo are found, installed if that is allowed, or reported as missing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

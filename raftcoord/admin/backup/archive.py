@@ -7,8 +7,6 @@ A backup gets its final name only when it is complete and synced. Opening a back
 files that ``write`` did not create.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Refuses recovery while the cluster's nodes are running. Two clusters with one id could decide differently."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 

@@ -10,8 +10,6 @@ after the copy are marked as lost (core/tables/lost_range.py), and the cluster n
 Existing data is never changed or deleted. A data directory gets its name only when it is complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -278,7 +276,7 @@ async def _keeps_connection_open(address: Address) -> bool:
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address.host, address.port)
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
     try:
         async with asyncio.timeout(PROBE_WAIT_S):

@@ -6,8 +6,6 @@ A lock shows whether a directory is still in use. The lock is visible only on th
 Linux do not lock directories. Machines that share a location must therefore use different prefixes.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -38,5 +36,5 @@ def _try_lock(directory: Path) -> DirectoryLock | None:
     """Lock ``directory``, or return None if it is in use or its file system does not support directory locks."""
     try:
         return DirectoryLock(directory)
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return None

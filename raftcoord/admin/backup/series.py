@@ -5,8 +5,6 @@ than an earlier one of the leader. A recovery advances the index. If the indexes
 counts as the older one.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Branches of other clusters and of other programs are counted. An old branch of another cluster is an error too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Clock skew counts only to the extent that request latency cannot explain it. The
 the nodes' clocks, because a single clock may be wrong.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple

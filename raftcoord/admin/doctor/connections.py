@@ -1,7 +1,5 @@
 """Checks how close the database servers are to their connection limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ Configuration, connection and SQL errors become report rows, which contain no pa
 block while the database is unresponsive, so run them in a thread.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence

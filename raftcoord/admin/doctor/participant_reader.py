@@ -3,8 +3,6 @@
 The participant may be running. All access is read-only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path

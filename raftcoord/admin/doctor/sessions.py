@@ -4,8 +4,6 @@ A key or a participant waits only briefly for a lock, and retries later. The doc
 that hold locks even if it finds no waiter. They may be healthy, so none of these rows is an error.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

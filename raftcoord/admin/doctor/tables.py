@@ -1,7 +1,5 @@
 """Checks raftcoord's tables in one resource: their version, the user's privileges, and publications."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -4,8 +4,6 @@ The node gets TLS and an address that other machines can reach. Its data is not 
 ``Client.local`` read the new cluster.yaml when they reconnect.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 
@@ -101,7 +99,7 @@ def reconfigure(config: Config, options: AddressOptions, members: int, days: int
         try:
             permissions.replace_file(path, text)
             LocalCluster(moved).start_all()
-        except (RaftcoordError, OSError):
+        except RaftcoordError, OSError:
             permissions.replace_file(path, before)
             _start(config)
             raise

@@ -1,7 +1,5 @@
 """Stores the pending invitation next to the certificate authority's key, so that it survives a crash."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator
@@ -54,7 +52,7 @@ def load(directory: Path) -> Invitation | None:
         return Invitation(**json.loads(path.read_bytes()))
     except FileNotFoundError:
         return None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ConfigError(f"{path} is damaged; delete it, which cancels the open invitation") from None
 
 

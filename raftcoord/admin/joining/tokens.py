@@ -1,7 +1,5 @@
 """Join tokens. They use base32 with a checksum, so that they can be pasted through mail, chat and terminals."""
 
-from __future__ import annotations
-
 import base64
 import struct
 import zlib

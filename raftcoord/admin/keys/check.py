@@ -5,8 +5,6 @@ a participant that votes no is not sent the abort. So the participants' branches
 and that no key explains, are compared with the later attempts of those keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 

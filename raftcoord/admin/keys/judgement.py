@@ -10,8 +10,6 @@ A key may run again under a new time only if both of these are proved:
 An abort in the ledger concerns only one attempt, even if an operator has recorded it.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A key's times are the one that its line has, the one in the ledger, and any unde
 prepared it. The last are found because the end of a txid depends only on the key and the attempt (api/key_txids.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple

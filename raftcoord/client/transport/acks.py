@@ -3,8 +3,6 @@
 If an acknowledgement is lost, the transaction stays open in the ledger until the resolver finds the branch's marker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

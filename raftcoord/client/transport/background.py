@@ -3,8 +3,6 @@
 The thread starts on the first request and stops on ``close``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -12,13 +10,11 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftcoord._internal import loops
 from raftcoord._internal.signal_safe import Event, call_with_lock
 from raftcoord.errors import LocalProtocolError
-
-_T = TypeVar("_T")
 
 
 class BackgroundLoop:
@@ -34,13 +30,13 @@ class BackgroundLoop:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread: threading.Thread | None = None
 
-    def run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    def run[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run ``call`` in the background loop, and wait for its result."""
         # A concurrent Future keeps its lock if its waiter is interrupted, and would then block the loop permanently.
         is_done = Event()
-        tasks = list[asyncio.Future[_T]]()
+        tasks = list[asyncio.Future[T]]()
 
-        def start(work: Coroutine[Any, Any, _T]) -> None:
+        def start(work: Coroutine[Any, Any, T]) -> None:
             try:
                 tasks.append(asyncio.create_task(work))
             except Exception as error:  # an event loop policy can install a task factory
@@ -66,13 +62,13 @@ class BackgroundLoop:
             raise CancelledError
         return tasks[0].result()
 
-    def submit(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
+    def submit[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
         """Schedule ``call`` in the background loop, and return its future."""
         return call_with_lock(
             self._lock, partial(self._schedule_call, call)
         )  # so that ``close`` sees every earlier call
 
-    def _schedule_call(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
+    def _schedule_call[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
         loop = self._require_loop()
         return asyncio.run_coroutine_threadsafe(call(), loop)
 

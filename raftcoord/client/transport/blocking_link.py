@@ -4,15 +4,13 @@ Waiting threads share one connection attempt, which runs in a separate thread. A
 block a caller beyond its deadline.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import call
 from queue import SimpleQueue
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
@@ -25,8 +23,6 @@ from raftcoord.rpc import blocking
 from raftcoord.rpc.blocking import SharedConnection
 from raftcoord.rpc.codes import SILENT
 from raftcoord.rpc.keepalive import MustLeave
-
-_T = TypeVar("_T")
 
 
 class BlockingLink(Link):
@@ -159,14 +155,14 @@ class ThreadRuntime:
             timer.start()
         return timer
 
-    async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
+    async def gather_until[T](self, each: Sequence[Coroutine[Any, Any, T]], is_enough: Callable[[T], bool]) -> list[T]:
         """Run each coroutine in its own thread, and collect results until one satisfies ``is_enough``.
 
         Unfinished coroutines keep running until their own deadlines.
         """
-        ended: SimpleQueue[tuple[_T | None, BaseException | None]] = SimpleQueue()
+        ended: SimpleQueue[tuple[T | None, BaseException | None]] = SimpleQueue()
 
-        def run(one: Coroutine[Any, Any, _T]) -> None:
+        def run(one: Coroutine[Any, Any, T]) -> None:
             try:
                 ended.put((self._mark_busy(lambda: run_now(one)), None))
             except BaseException as error:
@@ -174,10 +170,10 @@ class ThreadRuntime:
 
         for one in each:
             spawn(partial(run, one), "raftcoord look")
-        found: list[_T] = []
+        found: list[T] = []
         while len(found) < len(each) and not (found and is_enough(found[-1])):
             result, error = ended.get()
             if error is not None:
                 raise error
-            found.append(cast("_T", result))
+            found.append(cast("T", result))
         return found

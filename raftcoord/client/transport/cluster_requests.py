@@ -4,20 +4,16 @@ An implementation only decides where a request runs: in the calling thread (thre
 (loop_requests.py), or in SQLAlchemy's greenlet. The requests themselves are written once, in requests.py.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from raftcoord import limits
-from raftcoord.api.operations import A, Operation, R
+from raftcoord.api.operations import Operation
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.types import Answer, Outcome, TxId, Verdict
 
-_T = TypeVar("_T")
-
-Request = Callable[[RequestExecutor], Coroutine[Any, Any, _T]]
+type Request[T] = Callable[[RequestExecutor], Coroutine[Any, Any, T]]
 
 
 def clamp_timeout(seconds: float) -> float:
@@ -33,7 +29,7 @@ class ClusterRequests(ABC):
     """
 
     @abstractmethod
-    def send(self, request: Request[_T]) -> Coroutine[Any, Any, _T]:
+    def send[T](self, request: Request[T]) -> Coroutine[Any, Any, T]:
         """Run ``request`` on the client's connections. Raises LocalProtocolError if the client cannot be used here."""
 
     def admit(self, txid: TxId, seconds: float) -> Coroutine[Any, Any, str]:
@@ -56,7 +52,9 @@ class ClusterRequests(ABC):
     def resolve(self, txid: TxId, seconds: float) -> Coroutine[Any, Any, Answer]:
         return self.send(lambda executor: executor.resolve(txid, None, clamp_timeout(seconds)))
 
-    def ask(self, operation: Operation[R, A], *args: Any, seconds: float) -> Coroutine[Any, Any, A]:
+    def ask[R: tuple[Any, ...], A](
+        self, operation: Operation[R, A], *args: Any, seconds: float
+    ) -> Coroutine[Any, Any, A]:
         return self.send(lambda executor: executor.ask(operation, args, clamp_timeout(seconds)))
 
     def cluster_id(self, seconds: float) -> Coroutine[Any, Any, str]:

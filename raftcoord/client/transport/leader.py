@@ -7,8 +7,6 @@ leader. Requests in flight are not moved.
 The synchronous client reads these reports before it sends a request.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A client's links to the nodes, and the selection of the active link."""
 
-from __future__ import annotations
-
 import math
 import random
 import threading

@@ -4,8 +4,6 @@ Outages and clock skew are thus detected before anything is changed or locked. T
 active connection is healthy. The nodes may still fail afterwards.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftcoord.api.operations import NODE, STATUS, TxidRequest

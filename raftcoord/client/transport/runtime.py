@@ -4,17 +4,13 @@ The client logic is written as coroutines. In AsyncClient, an ``await`` suspends
 finishes without yielding.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from raftcoord._internal.forks import ProcessBound
 from raftcoord.errors import LocalProtocolError
-
-_T = TypeVar("_T")
 
 
 class Timer(Protocol):
@@ -36,7 +32,7 @@ class Runtime(Protocol):
     def call_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
         """Run ``work`` in the background after ``seconds``."""
 
-    async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
+    async def gather_until[T](self, each: Sequence[Coroutine[Any, Any, T]], is_enough: Callable[[T], bool]) -> list[T]:
         """Run coroutines concurrently until a result satisfies ``is_enough`` or all have finished.
 
         Return the results so far, in completion order.
@@ -46,7 +42,7 @@ class Runtime(Protocol):
 async def wait_until_done(future: asyncio.Future[Any]) -> None:
     """Wait for ``future``. Any number of cancellations is deferred until it is done, and the first is then raised."""
     try:
-        await asyncio.wait((future,))  # avoid shield(), which logs a later error in Python 3.14
+        await asyncio.wait((future,))  # avoid shield(), which logs a later error
     except asyncio.CancelledError:
         while not future.done():  # anyio repeats a cancellation at every await
             with suppress(asyncio.CancelledError):
@@ -55,12 +51,12 @@ async def wait_until_done(future: asyncio.Future[Any]) -> None:
         raise
 
 
-def run_now(work: Coroutine[Any, Any, _T]) -> _T:
+def run_now[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
     except StopIteration as ended:
-        return cast("_T", ended.value)
+        return cast("T", ended.value)
     raise AssertionError("internal error: a coroutine of the synchronous client was suspended unexpectedly")
 
 

@@ -8,8 +8,6 @@ These requests use dedicated threads and lazily opened connections. They are the
 are sent even while a large SQLite transaction blocks the event loop.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable
@@ -18,7 +16,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api.operations import ALIVE, SHOW, A, Operation
+from raftcoord.api.operations import ALIVE, SHOW, Operation
 from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime, add_link
 from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.client.transport.link import Link
@@ -119,11 +117,11 @@ class SideChannel:
         # Otherwise one database has committed it alone, or the decision is forgotten or was in a ledger that is lost.
         return None if self.fetch_state(txid, seconds) is State.COMMITTED else []
 
-    def ask(self, operation: Operation[Any, A], *args: Any, seconds: float) -> A:
+    def ask[A](self, operation: Operation[Any, A], *args: Any, seconds: float) -> A:
         """Send ``operation`` with failover, block for the response, and return it."""
         return run_now(self._executor.ask(operation, args, seconds))
 
-    def broadcast_until(self, operation: Operation[Any, A], is_enough: Callable[[A], bool], seconds: float) -> None:
+    def broadcast_until[A](self, operation: Operation[Any, A], is_enough: Callable[[A], bool], seconds: float) -> None:
         """Send ``operation`` to all nodes, and block until a response satisfies ``is_enough`` or all have finished.
 
         ``is_enough`` is also called for responses that arrive after this method has returned.

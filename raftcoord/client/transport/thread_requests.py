@@ -4,13 +4,11 @@ Ctrl-C interrupts only one thread's wait, and the connections normally stay open
 which case the other threads' requests fail over.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.forks import ProcessBound
@@ -25,8 +23,6 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.types import TxId
-
-_T = TypeVar("_T")
 
 _POLL_S: Final = 0.05
 """How often the unused connections are checked (s). Each check is a system call, and lets other threads run."""
@@ -55,7 +51,7 @@ class ThreadRequests(ClusterRequests, ProcessBound):
         )
         self._executor = RequestExecutor(self.nodes, settings.new_txid)
 
-    def send(self, request: Request[_T]) -> Coroutine[Any, Any, _T]:
+    def send[T](self, request: Request[T]) -> Coroutine[Any, Any, T]:
         self.check_usable()
         return self._execute(request)
 
@@ -92,7 +88,7 @@ class ThreadRequests(ClusterRequests, ProcessBound):
             link.close()
         self._acks.join()
 
-    async def _execute(self, request: Request[_T]) -> _T:
+    async def _execute[T](self, request: Request[T]) -> T:
         me = threading.get_ident()
         if me in self._busy:
             return self._background.run(lambda: self._fallback.send(request))
@@ -103,7 +99,7 @@ class ThreadRequests(ClusterRequests, ProcessBound):
         finally:
             self._busy.discard(me)
 
-    def _mark_busy(self, work: Callable[[], _T]) -> _T:
+    def _mark_busy[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` with this thread marked as using the shared connections."""
         me = threading.get_ident()
         if me in self._busy:  # running inline, because no thread could be started

@@ -1,7 +1,5 @@
 """Converts the exception that aborted a transaction into the reason that the ledger records."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftcoord import limits

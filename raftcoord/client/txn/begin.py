@@ -1,7 +1,5 @@
 """Begins a branch on a connection, and verifies that the connection leads to the named resource."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord._internal.backoff import backoff

@@ -9,8 +9,6 @@ The client must release any prepared participants that the decision does not lis
 - If another ABORT was recorded first, it sends ``finish`` at the end of the block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -185,7 +183,7 @@ class ParticipantCalls:
                 vote = await self._requests.ask(
                     operations.CALL, self._txid, name, payload, held_ms, seconds=patience_s - used_s
                 )
-            except (VoteMissing, DecisionLost):
+            except VoteMissing, DecisionLost:
                 raise
             except InDoubt as error:
                 lost.append(error.why)

@@ -1,7 +1,5 @@
 """Implements ``wait="completed"`` for a request that returns the stored result of an earlier transaction."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from time import sleep

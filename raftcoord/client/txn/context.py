@@ -1,9 +1,7 @@
 """The base class of Transaction and AsyncTransaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from raftcoord._internal import failure_points
 from raftcoord._internal.enclosures import Enclosure, refuse_if_nested, separately
@@ -27,8 +25,6 @@ if TYPE_CHECKING:
     from raftcoord.steps.functions import Step
     from raftcoord.steps.home_branch import HomeBranch
     from raftcoord.steps.request import Request
-
-_T = TypeVar("_T")
 
 
 class TransactionBlock:
@@ -149,13 +145,13 @@ class TransactionBlock:
             self._joined_locks.end_batch()
         return await self._coordinator.begin_http(service)
 
-    async def _end_http(self, call: ServiceCall, response: _T) -> _T:
+    async def _end_http[T](self, call: ServiceCall, response: T) -> T:
         if hook := failure_points.hook:
             await hook.on_transaction_point(Point("after", "http", call.ticket.resource), self._coordinator)
         self._coordinator.service_calls.end(call, response)
         return response
 
-    def store_result(self, result: _T) -> _T:
+    def store_result[T](self, result: T) -> T:
         """For integrations: set the result to store with the idempotency key.
 
         Return the value that a repeated request would receive.

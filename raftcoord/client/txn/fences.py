@@ -1,7 +1,5 @@
 """Implements ``tx.fence``, which rejects writes from a stale lock holder. The SQL is in databases/fences.py."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

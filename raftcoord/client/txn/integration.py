@@ -3,10 +3,8 @@
 These packages use no private name of the client, and a test enforces that. If one of them needs more, add it here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.commit import wait_for_databases
@@ -20,8 +18,6 @@ if TYPE_CHECKING:
     from raftcoord.errors import RaftcoordError
     from raftcoord.steps.request import Request
     from raftcoord.types import TxId
-
-_T = TypeVar("_T")
 
 
 def services_of(client: BlockClient) -> ClientServices:
@@ -117,7 +113,7 @@ class Integration(NamedTuple):
         call: ServiceCall = self._drive(self.tx._begin_http(service))
         return call
 
-    def end_http(self, call: ServiceCall, response: _T) -> _T:
+    def end_http[T](self, call: ServiceCall, response: T) -> T:
         return run_now(self.tx._end_http(call, response))
 
     def fail_http(self, call: ServiceCall, error: Exception) -> RaftcoordError:

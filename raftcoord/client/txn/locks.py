@@ -8,8 +8,6 @@ A flow is a thread or task. A flow gets a new id when its transaction's outcome 
 deadlock with itself when it requests the same locks again.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

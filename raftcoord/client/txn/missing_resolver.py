@@ -3,8 +3,6 @@
 A node's handshake lists the databases that have a resolver, so the check usually needs no request.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Collection

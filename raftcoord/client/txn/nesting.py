@@ -1,7 +1,5 @@
 """The open blocks of each thread and task. Importing this loads no database module."""
 
-from __future__ import annotations
-
 import threading
 from contextvars import ContextVar
 from typing import Final, Protocol

@@ -9,8 +9,6 @@ An operation is a step, task, message, call, fence or enlistment. Every entry po
   was open, the transaction cannot commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -20,7 +18,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from raftcoord._internal.enclosures import separately
 from raftcoord._internal.user_code import current_task
@@ -28,9 +26,6 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.running_step import RunningStep
 from raftcoord.databases.session import BaseSession, DriverSession
 from raftcoord.errors import LocalProtocolError, RaftcoordError
-
-_T = TypeVar("_T")
-_Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 ENDED: Final = (
     "this operation must run inside the block, but its transaction or savepoint is over; await each task before the "
@@ -158,13 +153,13 @@ class Operations:
         self._usage_error = ""
         self._still_running = ""
 
-    def track(self, name: str, work: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:
+    def track[T](self, name: str, work: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
         """Wrap ``work`` in a tracked coroutine, which must finish before the transaction can commit.
 
         ``name`` is the label for error messages, such as "tx.step".
         """
 
-        async def run_tracked() -> _T:
+        async def run_tracked() -> T:
             task = current_task()
             operation = Operation(self.owner, self.last_step, task is not None and task.get_coro() is made)
             operation.is_in_main_task = task is self.main_task
@@ -313,24 +308,20 @@ class Operations:
             step.has_written = True
 
 
-def track_operation(subject: str) -> Callable[[_Method], _Method]:
+def track_operation[Method: Callable[..., Coroutine[Any, Any, Any]]](subject: str) -> Callable[[Method], Method]:
     """Return a decorator that registers each call of an async method with ``self._operations``.
 
     ``subject`` is the object's name in error messages, such as "tx".
     """
 
-    def decorate(method: _Method) -> _Method:
+    def decorate(method: Method) -> Method:
         name = f"{subject}.{method.__name__}"
 
         @functools.wraps(method)
         def start(self: Any, /, *args: Any, **kwargs: Any) -> Any:
             return self._operations.track(name, functools.partial(method, self, *args, **kwargs))
 
-        # unittest.mock then creates an AsyncMock for it. Python 3.11 has only the private marker.
-        if hasattr(inspect, "markcoroutinefunction"):
-            inspect.markcoroutinefunction(start)
-        else:
-            vars(start)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-        return cast("_Method", start)
+        inspect.markcoroutinefunction(start)  # unittest.mock then creates an AsyncMock for it
+        return cast("Method", start)
 
     return decorate

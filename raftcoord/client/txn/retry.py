@@ -20,8 +20,6 @@ other callers with the same key.
 Only this transaction's InDoubt is resolved, not one that the function raises for another transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
@@ -36,7 +34,7 @@ from contextlib import (
 )
 from inspect import isasyncgen, isawaitable, isgenerator
 from time import sleep
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.enclosures import refuse_if_nested, separately
@@ -71,8 +69,6 @@ log: Final = logging.getLogger("raftcoord.client")
 
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
-
-_T = TypeVar("_T")
 
 
 class RetryPolicy:
@@ -143,7 +139,7 @@ class Attempt(Transaction):
         super().__init__(client, timeout, wait=wait, request=request, isolation_level=isolation_level)
         self._borrowed = ExitStack()
 
-    def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
+    def borrow[T](self, source: AbstractContextManager[T], branch: str) -> T:
         """Take a connection from ``source``, such as ``pool.connection()``, and enlist it.
 
         The connection is returned to its source when the transaction ends.
@@ -164,7 +160,7 @@ class Attempt(Transaction):
         self._borrowed.push(release_connection)
         return self.enlist(connection, branch)
 
-    def carry_out(self, work: Callable[[Attempt], _T]) -> _T:
+    def carry_out[T](self, work: Callable[[Attempt], T]) -> T:
         """Call ``work`` in the transaction, and return its result once the transaction is committed."""
         with self._borrowed:
             try:
@@ -175,7 +171,7 @@ class Attempt(Transaction):
                 raise
 
 
-def finalize_result(tx: TransactionBlock, result: _T) -> _T:
+def finalize_result[T](tx: TransactionBlock, result: T) -> T:
     """Store the function's result, and check the deadline.
 
     Return the value that a repeated request would receive.
@@ -187,7 +183,7 @@ def finalize_result(tx: TransactionBlock, result: _T) -> _T:
     return stored
 
 
-def _reject_generator(result: _T) -> _T:
+def _reject_generator[T](result: T) -> T:
     """Return ``result``. Raises LocalProtocolError for a generator, whose body has not run yet."""
     if isgenerator(result) or isasyncgen(result):
         raise LocalProtocolError(
@@ -196,23 +192,23 @@ def _reject_generator(result: _T) -> _T:
     return result
 
 
-Work = Callable[[Attempt], _T]
+type Work[T] = Callable[[Attempt], T]
 
 
-def run(
+def run[T](
     client: BlockClient,
-    work: Work[_T],
+    work: Work[T],
     attempts: int,
     timeout: float,
     wait: str,
     request: Request,
     level: str | None = None,
-) -> _T:
+) -> T:
     """See Client.run."""
     check_signature(work, ["tx"])
     attempt: Attempt | None = None
 
-    def run_attempt() -> _T:
+    def run_attempt() -> T:
         nonlocal attempt
         attempt = Attempt(client, timeout, wait, request=request, isolation_level=level)
         return attempt.carry_out(work)
@@ -222,16 +218,16 @@ def run(
     return run_request(request, run_attempt, policy, lambda: attempt, Completion(services, wait, timeout))
 
 
-def run_request(
+def run_request[T](
     request: Request,
-    run_attempt: Callable[[], _T],
+    run_attempt: Callable[[], T],
     policy: RetryPolicy,
     last: Callable[[], TransactionBlock | None],
     completion: Completion | None,
-) -> _T:
+) -> T:
     """Run the retry loop in the calling thread, and return the request's result. See ``_run_request``."""
 
-    async def attempt() -> _T:
+    async def attempt() -> T:
         try:
             return run_attempt()
         except StopIteration as stop:
@@ -250,14 +246,14 @@ class _WrappedStopIteration(Exception):
     """Carries the application's StopIteration through a coroutine, which would turn it into a RuntimeError."""
 
 
-async def _run_request(
+async def _run_request[T](
     request: Request,
-    run_attempt: Callable[[], Awaitable[_T]],
+    run_attempt: Callable[[], Awaitable[T]],
     policy: RetryPolicy,
     last: Callable[[], TransactionBlock | None],
     completion: Completion | None,
     pause: Callable[[float], object],
-) -> _T:
+) -> T:
     """Run a request with retries, and return its result.
 
     If the request has already committed, its stored result is returned. Otherwise ``run_attempt`` is called until an
@@ -271,7 +267,7 @@ async def _run_request(
         while True:
             try:
                 stored = await request.call(request.load_stored_result) if request.has_key else None
-                result: _T = await run_attempt() if stored is None else stored.value
+                result: T = await run_attempt() if stored is None else stored.value
                 break
             except Exception as raised:
                 following = None if request.is_child() else await _plan_retry(request, raised, policy, last())
@@ -385,7 +381,7 @@ class AsyncAttempt(AsyncTransaction):
         super().__init__(client, timeout, wait=wait, request=request, isolation_level=isolation_level)
         self._borrowed = AsyncExitStack()
 
-    async def borrow(self, source: AbstractAsyncContextManager[_T], branch: str) -> _T:
+    async def borrow[T](self, source: AbstractAsyncContextManager[T], branch: str) -> T:
         """See Attempt.borrow. Here ``source`` is asynchronous, such as ``pool.acquire()``."""
         if not isinstance(source, AbstractAsyncContextManager):
             raise LocalProtocolError(
@@ -403,14 +399,14 @@ class AsyncAttempt(AsyncTransaction):
         self._borrowed.push_async_exit(release_connection)
         return await self.enlist(connection, branch)
 
-    async def carry_out(self, work: Callable[[AsyncAttempt], Awaitable[_T]]) -> _T:
+    async def carry_out[T](self, work: Callable[[AsyncAttempt], Awaitable[T]]) -> T:
         """See Attempt.carry_out."""
         async with self._borrowed, self:
-            result: _T = finalize_result(self, await await_result(call_async_work, work, self))
+            result: T = finalize_result(self, await await_result(call_async_work, work, self))
         return result
 
 
-def call_async_work(work: Callable[[Any], Awaitable[_T]], attempt: object) -> Awaitable[_T]:
+def call_async_work[T](work: Callable[[Any], Awaitable[T]], attempt: object) -> Awaitable[T]:
     """Call ``work``, and check that it returns an awaitable.
 
     A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit.
@@ -421,23 +417,23 @@ def call_async_work(work: Callable[[Any], Awaitable[_T]], attempt: object) -> Aw
     return result
 
 
-AsyncWork = Callable[[AsyncAttempt], Awaitable[_T]]
+type AsyncWork[T] = Callable[[AsyncAttempt], Awaitable[T]]
 
 
-async def run_async(
+async def run_async[T](
     client: BlockClient,
-    work: AsyncWork[_T],
+    work: AsyncWork[T],
     attempts: int,
     timeout: float,
     wait: str,
     request: Request,
     level: str | None = None,
-) -> _T:
+) -> T:
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
     attempt: AsyncAttempt | None = None
 
-    def run_attempt() -> Awaitable[_T]:
+    def run_attempt() -> Awaitable[T]:
         nonlocal attempt
         attempt = AsyncAttempt(client, timeout, wait, request=request, isolation_level=level)
         return attempt.carry_out(work)

@@ -1,7 +1,5 @@
 """The rollback-only flag, which prevents a commit even if the application catches the original error."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftcoord.client.txn.branches import EnlistedBranch

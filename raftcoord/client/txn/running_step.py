@@ -7,8 +7,6 @@ A step that leaves the transaction's connections alone costs no statement. Befor
 and again at its end, raftcoord reads how much the transaction has written there.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The savepoints of a transaction block: ``with tx.savepoint()``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 from weakref import WeakMethod

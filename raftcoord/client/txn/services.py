@@ -1,7 +1,5 @@
 """The interface through which transactions and snapshots use their client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from inspect import isawaitable
 from typing import Any, NamedTuple, Protocol

@@ -19,11 +19,9 @@ If concurrent commits keep invalidating the snapshots, the client asks the nodes
 are taken.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from raftcoord._internal.backoff import backoff
 from raftcoord.api import fields, operations
@@ -38,8 +36,6 @@ from raftcoord.databases.programs import BranchEnded, Occupied, SqlProgram
 from raftcoord.databases.session import BaseSession
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.types import Branch, State, TxId, validate_branch
-
-_T = TypeVar("_T")
 
 _VALIDATION_TIMEOUT_S: Final = 5.0
 """The timeout for validating the snapshots at the end of the block (s)."""
@@ -112,7 +108,7 @@ class SnapshotCoordinator:
             except Exception:
                 await self._reset_connections()
                 raise
-        except (GeneratorExit, Exception):
+        except GeneratorExit, Exception:
             raise
         except BaseException:
             await self._io.close_all(self._sessions)
@@ -172,7 +168,7 @@ class SnapshotCoordinator:
             raise _make_snapshot_error(session, error) from None
         await self._run_sql(session, session.dialect.begin_snapshot(self._make_gid(TxId.new(), session)))
 
-    async def _run_sql(self, session: BaseSession, steps: SqlProgram[_T]) -> _T:
+    async def _run_sql[T](self, session: BaseSession, steps: SqlProgram[T]) -> T:
         try:
             return await self._io.run(session, steps)
         except BRANCH_ERRORS as error:

@@ -1,7 +1,5 @@
 """The stages of a transaction, which determine the work that it still accepts."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

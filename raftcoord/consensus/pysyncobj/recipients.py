@@ -12,8 +12,6 @@ that forwarded one, because their clients wait for it, and those that lack many 
 the latter would fall behind the compacted log and need a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A node sends nothing while it syncs, and no message reports its disk's speed. So
 peer's responses.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 PATIENCE_GAPS: Final = 3.0

@@ -8,8 +8,6 @@ The text names an earlier step, then the path into its result: the key of an obj
 References that can never be resolved are refused before the saga begins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 

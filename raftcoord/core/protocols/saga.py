@@ -13,8 +13,6 @@ two more rules:
 From then on, and after a crash, the ledger keeps the order (tables/sagas.py). Below SAGA_ORDER_VERSION nothing does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftcoord.core.protocols.two_phase import (

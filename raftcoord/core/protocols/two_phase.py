@@ -31,8 +31,6 @@ Three tables drive the coordinator: MOVES chooses the action for an event, BALLO
 the reply to the caller. A missing key is a bug, which ``broken`` reports.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from typing import Final, NamedTuple

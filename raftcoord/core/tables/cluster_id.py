@@ -1,7 +1,5 @@
 """The ledger table that stores the cluster id, its ticket keys and the identities from ``ReplaceIdentity``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar, NamedTuple, Self
 

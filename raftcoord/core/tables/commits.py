@@ -4,8 +4,6 @@ A store that lacks one of them has lost commits (participants/history.py). They 
 forgotten, because a restored backup can be older than the retention.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from raftcoord import limits

@@ -3,8 +3,6 @@
 XA calls it a heuristic outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar, Final, NamedTuple, Self
 

@@ -20,8 +20,6 @@ Memory holds every decision from ``floor`` on and every open one. ``older`` read
 affects speed, not results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from types import NoneType
@@ -160,7 +158,7 @@ def decode_plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
     try:
         kinds, txids, verdicts, branches, reasons, branch, at_ms = zip(*rows, strict=True)
         ids = decode_txids(txids)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     is_valid = (
         set(map(type, kinds + verdicts + at_ms)) == {int}

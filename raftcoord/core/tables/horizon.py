@@ -5,8 +5,6 @@ new horizon is still above every txid that was made, so everything that was forg
 forgotten.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, NamedTuple, Self
 

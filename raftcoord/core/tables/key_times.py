@@ -8,8 +8,6 @@ kept (node/key_expiry.py). A missing binding otherwise shows that the key is new
 event that may have left used keys without their binding. A key is then bound only to a time that its caller has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Self
 from zlib import crc32

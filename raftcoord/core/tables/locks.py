@@ -31,12 +31,10 @@ the program still has, and deletes the others. That removes reported losses, and
 release or a repeated command.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from raftcoord import limits
 from raftcoord.core.tables.damages import Settle
@@ -62,8 +60,6 @@ from raftcoord.core.tables.table import (
 from raftcoord.core.tables.version import KEPT_LOCKS_VERSION, ClusterVersion
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import State, TicketState, TxId, Verdict, is_identity
-
-K = TypeVar("K", int, str)
 
 
 class Lease(NamedTuple):
@@ -383,13 +379,13 @@ class _LockQueue:
                 yield since
 
 
-def _add_to_index(index: dict[K, list[int]], key: K, since: int) -> None:
+def _add_to_index[K: (int, str)](index: dict[K, list[int]], key: K, since: int) -> None:
     """Add a ticket to the sorted list of ``key``. The flow 0 and the empty txid are not indexed."""
     if key:
         insort(index.setdefault(key, []), since)
 
 
-def _remove_from_index(index: dict[K, list[int]], key: K, since: int) -> None:
+def _remove_from_index[K: (int, str)](index: dict[K, list[int]], key: K, since: int) -> None:
     if key:
         index[key].remove(since)
         if not index[key]:

@@ -10,8 +10,6 @@ snapshot from which the new cluster starts (admin/backup/recovery.py). No comman
 only extend it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar, NamedTuple, Self
 

@@ -1,7 +1,5 @@
 """The identity that is bound to each participant's name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar, NamedTuple, Self
 

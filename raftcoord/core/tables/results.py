@@ -3,8 +3,6 @@
 A row is added with its COMMIT (decisions.py), and can be read as long as that decision is kept.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 from raftcoord.core.tables.table import RowFormat, format_txid, make_keyed_row_format

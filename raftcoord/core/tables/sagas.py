@@ -11,8 +11,6 @@ The row ends with a COMMIT, or with the ABORT's last acknowledgement. Until then
 because a forgotten transaction is aborted in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final, NamedTuple, Self
 

@@ -14,11 +14,9 @@ batch again when it does not know whether the first attempt was committed. A rul
 which is stored in one commit with the applied index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self
 from zlib import crc32
 
 import msgpack
@@ -295,13 +293,11 @@ NO_CHANGES: Final[Changes] = {}
 
 # -- the table ----------------------------------------------------------------------------------------------------
 
-T = TypeVar("T", bound="Table")
-
 
 class Tables(Protocol):
     """A table's view of the ledger. During ``__init__``, only the tables that precede it in TABLES are available."""
 
-    def __getitem__(self, table: type[T]) -> T:
+    def __getitem__[T: Table](self, table: type[T]) -> T:
         """Return the instance of the given table class."""
 
     def __iter__(self) -> Iterator[Table]:

@@ -1,7 +1,5 @@
 """The stored form of the keys that sign tickets. node/ticket_keys.py decides when they change."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple, Self
 
 from raftcoord.core.tables.table import TableField, out_of_bounds_message

@@ -1,7 +1,5 @@
 """The base class of tables that keep their rows on disk, so that a node's memory does not grow with them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.core.tables.table import Table, TableChange, TableContent, Tables

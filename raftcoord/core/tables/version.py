@@ -18,8 +18,6 @@ Nodes of two releases apply the same log. So the effect of a command may change 
 The version is also the format of node.db. A release that is too old finds it in the header of the file and reports it.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from raftcoord.core.tables.table import (

@@ -1,7 +1,5 @@
 """The doctor's checks of a MariaDB or MySQL server."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """The settings with which MariaDB and MySQL lose commits. All are global, so no session can override them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 The named lock is taken and released by assignments, which share the SET statements for the session's idle limit.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.databases.instance_lock import InstanceLock

@@ -1,7 +1,5 @@
 """The options of a MariaDB URL. Their names are those of PyMySQL, mysqlclient and SQLAlchemy."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.databases.options import Options, TlsMode, TlsOptions

@@ -5,8 +5,6 @@ Unlike the parts of a compound statement, a query runs even if an earlier one ha
 proxies follow transactions by reading those statements.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Any, Final

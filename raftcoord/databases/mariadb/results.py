@@ -6,8 +6,6 @@ For the first two, raftcoord reads those bytes into memory, and the driver later
 reader is compiled, so raftcoord can keep only its whole result sets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import io

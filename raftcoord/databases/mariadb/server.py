@@ -1,7 +1,5 @@
 """Runs a temporary MariaDB or MySQL server, for tests, demos and benchmarks."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

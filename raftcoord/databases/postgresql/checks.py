@@ -1,7 +1,5 @@
 """The doctor's checks of a PostgreSQL server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

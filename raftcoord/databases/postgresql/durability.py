@@ -1,7 +1,5 @@
 """The settings with which PostgreSQL loses commits. synchronous_commit is missing, because each commit sets it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.databases.durability import LossySetting

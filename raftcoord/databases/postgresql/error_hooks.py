@@ -1,7 +1,5 @@
 """Reports the statements and errors of PostgreSQL's synchronous drivers, as ``databases.error_hooks`` describes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache

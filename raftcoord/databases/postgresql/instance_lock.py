@@ -5,8 +5,6 @@ statement has its own. The functions return statements for one round trip. ``als
 query, because each statement costs more than an expression.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

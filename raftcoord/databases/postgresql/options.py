@@ -1,7 +1,5 @@
 """Translates libpq's URL options for pg8000, which does not accept URLs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final

@@ -4,8 +4,6 @@ Planning one takes three times as long as running it. The statements are prepare
 round trip of BEGIN. They run before the user's function, so a missing plan never causes another call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from hashlib import sha256

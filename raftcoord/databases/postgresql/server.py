@@ -1,7 +1,5 @@
 """Runs a temporary PostgreSQL server, for tests, demos and benchmarks."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

@@ -5,8 +5,6 @@ do not reach past a pooler. tcp_user_timeout also ends a healthy client that pau
 must outlast the time limit of the user's code.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -4,8 +4,6 @@ SQLite has no statement that sets these counters. The first two describe the las
 to raftcoord_open with the same last id and the same number of rows. The third can only grow, so it is counted here.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

@@ -13,8 +13,6 @@ run triggers for rows that REPLACE deletes, unless PRAGMA recursive_triggers is 
 in a file with triggers of the application: those would then behave differently.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

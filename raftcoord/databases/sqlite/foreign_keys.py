@@ -7,8 +7,6 @@ violations itself: in the rows that the branch writes, and in rows that refer to
 A branch whose COMMIT would have failed is refused. A violation that existed before the branch does not count.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple

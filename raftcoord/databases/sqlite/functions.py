@@ -6,8 +6,6 @@ COMMIT and ROLLBACK must stay out of the statement cache. Installing it discards
 installed once for each connection.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import suppress

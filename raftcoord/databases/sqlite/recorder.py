@@ -8,8 +8,6 @@ A statement that triggers cannot record is refused with LocalProtocolError befor
 before the branch is prepared. In other respects the wrappers behave like the objects that they wrap.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Generator, Iterable, Iterator

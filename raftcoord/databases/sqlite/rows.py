@@ -13,12 +13,10 @@ changes it. The application's own triggers are dropped while the rows are writte
 transaction: the rows already contain their effects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgpack
 from msgpack import ExtType
@@ -38,9 +36,8 @@ _PARAMETERS_MAX: Final = 500
 
 _ROWID_ALIASES: Final = ("rowid", "oid", "_rowid_")
 _VIRTUAL_GENERATED, _STORED_GENERATED = 2, 3
-_T = TypeVar("_T")
 
-Value: TypeAlias = int | float | bytes | ExtType | None
+type Value = int | float | bytes | ExtType | None
 """A value as SQLite stores it. TEXT values are raw bytes wrapped in an ExtType."""
 
 
@@ -382,7 +379,7 @@ def key_condition(table: SqlTable, keys: Sequence[tuple[Value, ...]], prefix: st
     return f"({', '.join(names)}) IN (VALUES {values})", params
 
 
-def split_into_batches(rows: Iterable[_T], width: int) -> Iterator[list[_T]]:
+def split_into_batches[T](rows: Iterable[T], width: int) -> Iterator[list[T]]:
     """Split ``rows`` into batches that fit one statement, given ``width`` parameters per row."""
     rest = iter(rows)
     while chunk := list(islice(rest, max(1, _PARAMETERS_MAX // width))):

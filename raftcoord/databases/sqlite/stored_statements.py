@@ -5,8 +5,6 @@ rows, and each statement with its parameters. Triggers have kept other writers o
 find the same rows. Functions such as random() are evaluated again, as the writer of this form also did at the commit.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import msgpack

@@ -4,20 +4,16 @@ During a branch, the Recorder replaces the sqlite3 connection inside aiosqlite's
 object. A cancelled protocol continues in the thread, and ``close`` runs after it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from raftcoord.databases.programs import NeverSent, Result, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession
 from raftcoord.databases.sqlite import DATABASE
 from raftcoord.databases.sqlite.drivers import SqliteSession
-
-_T = TypeVar("_T")
 
 _enlisted_sessions: weakref.WeakValueDictionary[int, AiosqliteSession] = weakref.WeakValueDictionary()
 """The session of each enlisted connection, keyed by the connection's ``id()``.
@@ -58,17 +54,17 @@ class AiosqliteSession(AsyncDriverSession):
         """Defer the check until the next statement, because it must run in the connection's thread."""
         self._must_check_work = True
 
-    async def _run_in_thread(self, work: Callable[[], _T]) -> _T:
+    async def _run_in_thread[T](self, work: Callable[[], T]) -> T:
         if self.is_closed():
             raise NeverSent("the connection to the SQLite file was closed inside the block")
         must_check, self._must_check_work = self._must_check_work, False
 
-        def check_and_run() -> _T:
+        def check_and_run() -> T:
             if must_check:
                 self._inner.check_changes_recorded()
             return work()
 
-        result: _T = await self.connection._execute(check_and_run)
+        result: T = await self.connection._execute(check_and_run)
         return result
 
     async def enter(self) -> None:
@@ -81,7 +77,7 @@ class AiosqliteSession(AsyncDriverSession):
     async def execute(self, statement: Statement) -> Result:
         return await self._run_in_thread(lambda: self._inner.execute(statement))
 
-    async def run(self, program: SqlProgram[_T]) -> _T:
+    async def run[T](self, program: SqlProgram[T]) -> T:
         return await self._run_in_thread(lambda: self._inner.run(program))
 
     async def clean(self) -> None:

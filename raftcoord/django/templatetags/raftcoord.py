@@ -1,7 +1,5 @@
 """The template tags that ``{% load raftcoord %}`` provides."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any, Final
 

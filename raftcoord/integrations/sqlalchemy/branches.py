@@ -5,13 +5,11 @@ transaction, or was invalidated, which closes it. For asynchronous engines, ever
 greenlet, so both kinds share the code.
 """
 
-from __future__ import annotations
-
 import abc
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.pool import ManagesConnection, PoolResetState
@@ -24,7 +22,6 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy.internals import await_only, check_connection, forget_asyncpg_transaction
 from raftcoord.types import Branch
 
-_T = TypeVar("_T")
 _OPEN_KEY: Final = "raftcoord branch"
 """The ``info`` key that marks a pooled connection as having an open branch."""
 
@@ -214,7 +211,7 @@ class _PooledAsyncSession(_PooledSessionBase):
     def on_application_done(self) -> None:
         self._inner.on_application_done()
 
-    def run(self, steps: SqlProgram[_T]) -> _T:
+    def run[T](self, steps: SqlProgram[T]) -> T:
         """Check that no other task is using the connection, and then run a SQL protocol.
 
         The check is needed because these statements bypass SQLAlchemy's own concurrency guard.

@@ -10,8 +10,6 @@ The function must not notice an early connection. Its first use therefore applie
 key, is begun again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any

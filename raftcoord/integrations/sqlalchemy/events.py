@@ -5,8 +5,6 @@ run in a hook. They receive the request's session, which is usually closed by th
 they receive a substitute with the request's ``info``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import copy

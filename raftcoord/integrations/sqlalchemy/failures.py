@@ -1,7 +1,5 @@
 """Raises a database's refusal as an exception that is both Aborted and SQLAlchemy's own."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from sqlalchemy.engine import RootTransaction

@@ -1,11 +1,9 @@
 """``Session.run_joined``, and the ticket that connects it to the request and the response of any framework."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from raftcoord._frameworks.idempotency import ErrorResponse
 from raftcoord.api.tickets import TICKET_HEADER, is_retryable_status
@@ -13,8 +11,6 @@ from raftcoord.client.txn.joined.join import InvalidTicket, Join, reject_ticket
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
 from raftcoord.steps.request import KeyOptions
-
-_T = TypeVar("_T")
 
 
 class JoinTicket:
@@ -39,7 +35,7 @@ class JoinTicket:
                 )
         return self._join.headers(status)
 
-    def add_receipt(self, response: _T) -> _T:
+    def add_receipt[T](self, response: T) -> T:
         """Add the receipt to a response that has ``status_code`` and ``headers``, and return the response."""
         given: Any = response
         for name, value in self.receipt(given.status_code).items():
@@ -55,13 +51,13 @@ class JoinTicket:
         return self._join
 
 
-def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket) -> _T:
+def run_joined[T](shared: SharedSession, work: Callable[[], T], ticket: JoinTicket) -> T:
     """Run ``work`` in the HTTP caller's transaction and prepare it. Implements ``Session.run_joined``."""
     if not isinstance(ticket, JoinTicket):
         raise LocalProtocolError(f"the ticket must be JoinTicket(request.headers), but got {type(ticket).__name__}")
     join = ticket._consume()
 
-    def view() -> _T:
+    def view() -> T:
         with join.track_view():
             if (status := _response_status(result := work())) >= HTTPStatus.BAD_REQUEST:
                 raise ErrorResponse(result)
@@ -80,7 +76,7 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
             with shared:
                 return shared.run(shared.session._new_request(KeyOptions(), None), view, 1, join)
     except ErrorResponse as refusal:
-        return cast("_T", refusal.response)
+        return cast("T", refusal.response)
 
 
 def _response_status(result: Any) -> int:

@@ -4,8 +4,6 @@ SQLAlchemy does not overwrite an object that is in memory, unless the query has 
 compares classes, not rows, so the first test of a view shows the refusal.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

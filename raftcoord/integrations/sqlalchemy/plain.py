@@ -1,13 +1,11 @@
 """Tasks in SQLAlchemy's own sessions. See _frameworks/tasks.py."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, cast, overload
 
 import sqlalchemy
 from sqlalchemy import Connection, event, exc, orm
@@ -30,8 +28,6 @@ from raftcoord.steps.store import Store
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 _log: Final = logging.getLogger("raftcoord.http")
 
@@ -42,22 +38,22 @@ _VERIFIED_KEY: Final = "raftcoord_verified"
 
 
 @overload
-def after_commit(
+def after_commit[**P](
     client: Client | AsyncClient,
     session: orm.Session | orm.scoped_session[Any],
-    task: Task[_P],
+    task: Task[P],
     /,
-    *args: _P.args,
-    **kwargs: _P.kwargs,
+    *args: P.args,
+    **kwargs: P.kwargs,
 ) -> None: ...
 @overload
-def after_commit(
+def after_commit[**P](
     client: Client | AsyncClient,
     session: AsyncSession | async_scoped_session[Any],
-    task: Task[_P],
+    task: Task[P],
     /,
-    *args: _P.args,
-    **kwargs: _P.kwargs,
+    *args: P.args,
+    **kwargs: P.kwargs,
 ) -> Coroutine[Any, Any, None]: ...
 def after_commit(client: Client | AsyncClient, session: Any, task: Task[...], /, *args: Any, **kwargs: Any) -> Any:
     """Schedule a task, which a worker runs if the session's transaction commits.
@@ -179,7 +175,7 @@ def _uses_server(connection: Connection, store: Store) -> bool:
     return True
 
 
-def _call_blocking(function: Callable[[], _T]) -> _T:
+def _call_blocking[T](function: Callable[[], T]) -> T:
     """Call ``function``. In an AsyncSession, use a thread, so that the event loop keeps running."""
     return internals.await_only(asyncio.to_thread(function)) if internals.is_in_greenlet() else function()
 

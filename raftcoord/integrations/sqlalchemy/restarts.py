@@ -5,8 +5,6 @@ Usually another request has changed a row, and the caller can send the request a
 filtered collection, that advice would never help, so the program is refused instead.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Container
 from time import monotonic

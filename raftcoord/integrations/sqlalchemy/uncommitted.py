@@ -4,8 +4,6 @@ Without raftcoord, they would take effect at once, so a program can easily omit 
 during a request, and refuses to report success while one is neither committed nor rolled back.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 The page can load files only from this node, and cannot be embedded in another page.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Final

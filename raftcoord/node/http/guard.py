@@ -15,8 +15,6 @@ In a cluster with TLS, a caller needs a certificate or a token:
 Health checks need neither. They show only whether the node is running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

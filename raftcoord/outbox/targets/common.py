@@ -1,7 +1,5 @@
 """Shared broker timeouts, and the base class for adapters with an asynchronous client."""
 
-from __future__ import annotations
-
 import abc
 import asyncio
 from collections.abc import Awaitable, Sequence

@@ -1,7 +1,5 @@
 """The NATS JetStream adapter. The client fails over to the servers in the URL and those that NATS announces."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
@@ -139,7 +137,7 @@ class NatsSubject(common.AsyncAdapter):
         request = json.dumps({"subject": subject}).encode()
         try:
             response = await client.request(_LIST_STREAMS, request, timeout=_LIST_TIMEOUT_S)
-        except (self._nats.errors.TimeoutError, self._nats.errors.NoRespondersError):
+        except self._nats.errors.TimeoutError, self._nats.errors.NoRespondersError:
             # A user that may only publish gets no response, and each further request would delay a batch.
             self._next_storage_check = math.inf
             log.warning(

@@ -1,7 +1,5 @@
 """The RabbitMQ adapter. The client library accepts only one host, so the adapter handles failover."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """The Redis adapter. It supports a single server, a primary among several hosts, Sentinel and Redis Cluster."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque
@@ -63,7 +61,7 @@ class RedisStream(BatchAdapter):
         except TypeError as error:
             why = parts.scrub(str(error))
             raise ConfigError(f"the Redis URL has an unknown option ({why}): remove or correct it") from None
-        except (ValueError, redis.RedisError):
+        except ValueError, redis.RedisError:
             raise ConfigError("the Redis URL cannot be used: expected redis://HOST:PORT/DATABASE") from None
         path = parts.path.strip("/")
         if path and not path.isdecimal():

@@ -1,7 +1,5 @@
 """Parses target URLs. Errors and warnings never quote a value, because it can be a secret."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Mapping

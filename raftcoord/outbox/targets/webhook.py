@@ -1,7 +1,5 @@
 """The webhook adapter. Requests carry both raftcoord's participant signature and a Standard Webhooks signature."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re

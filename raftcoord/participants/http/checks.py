@@ -4,8 +4,6 @@ They cover the obligations in ``raftcoord.participants.interface``, as the confo
 participants. The service is a separate program and may have other clients, so each check considers only its own txids.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

@@ -11,8 +11,6 @@ one. A lost vote is detected only by its commit, because GET prepared also omits
 No thread waits for another one's verification. A service that hangs would otherwise multiply the timeouts.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import OrderedDict

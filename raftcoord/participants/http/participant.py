@@ -5,8 +5,6 @@ is in the service. This process keeps no files, so it can be restarted at any ti
 one service. guard.py stops the requests to a service that has lost its data.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -14,8 +14,6 @@ returns status 412 with {"missing": [item, ...]}.
 Any other response raises ServiceFailed, and leaves the state of the branch unknown.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 from collections.abc import Mapping
@@ -116,7 +114,7 @@ def _read_missing(error: ServiceFailed, items: Mapping[str, object]) -> list[str
         return []
     try:
         body = json.loads(error.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return []
     match body:
         case {"missing": list(missing)}:

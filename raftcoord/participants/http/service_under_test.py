@@ -3,8 +3,6 @@
 ``kill`` signals only the process group that was started here. None of its processes outlives the checks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -13,7 +13,7 @@ try:
     from pymongo.client_session import ClientSession as _ClientSession
 
     _ClientSession.bind  # noqa: B018
-except (ImportError, AttributeError):
+except ImportError, AttributeError:
     raise ImportError("MongoParticipant requires PyMongo 4.17 or later; run `pip install -U pymongo`") from None
 
 from raftcoord.participants.mongodb.participant import MongoParticipant

@@ -6,8 +6,6 @@ another counter stand still for several of its own heartbeats kills the sessions
 compared. A mistake is safe, because MongoDB aborts the transaction and the request is repeated.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

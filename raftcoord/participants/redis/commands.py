@@ -8,8 +8,6 @@ Commands that report failure as None or False (LPOP, SETNX) are also unsupported
 so a test such as ``result is None`` would silently give the wrong answer.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import takewhile
 from typing import Any, Final, NamedTuple, NoReturn

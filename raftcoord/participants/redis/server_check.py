@@ -1,7 +1,5 @@
 """Checks that a Redis server is a supported primary, and whether its settings can lose a vote."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Decisions and transfers use raw wire-protocol connections, to measure the cluste
 use the asynchronous client, as applications do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -9,8 +9,6 @@ Because the nodes share this machine's cores, two ratios are reported: throughpu
 databases alone.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

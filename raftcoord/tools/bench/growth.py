@@ -5,8 +5,6 @@ counts as recovered once it is a voter and has applied all earlier decisions. A 
 recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -327,7 +325,7 @@ async def start_interruptibly(cluster: DrillCluster, name: str) -> None:
     """
     starting = asyncio.ensure_future(cluster.start(name))
     try:
-        await asyncio.wait([starting])  # not shield, which logs the error of the killed start in Python 3.14
+        await asyncio.wait([starting])  # not shield, which logs the error of the killed start
     except asyncio.CancelledError:
         while not starting.done():
             await cluster.kill(name)

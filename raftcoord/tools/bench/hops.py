@@ -4,8 +4,6 @@ The nodes record timestamps from the machine-wide clock while decisions are made
 microseconds per decision, so the total slightly exceeds the latency from ``bench decide``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
@@ -169,7 +167,7 @@ def run_traced_node(arguments: list[str]) -> int:
     code = main(arguments, Overrides(observer=record_event, observes_all=True))
     try:
         path = trace_path(Config.load(arguments[0]).data_dir, arguments[1])
-    except (ConfigError, IndexError):  # main() has already reported the error
+    except ConfigError, IndexError:  # main() has already reported the error
         return code
     path.write_text(json.dumps(list(events)), encoding="utf-8")
     return code

@@ -5,14 +5,12 @@ failed operation aborts the measurement. Timing uses perf_counter, because the e
 resolve a single decision.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from time import perf_counter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftcoord._internal.loops import wait_until
 from raftcoord.client.transport.leader import LEADER, prefers_leader
@@ -42,8 +40,6 @@ PACING_INTERVAL_S: Final = 0.005
 
 STALL_TIMEOUT_S: Final = 15.0
 """Timeout for outstanding responses at the end of a measurement."""
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,6 +308,6 @@ async def measure(
     )
 
 
-def run_benchmark(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, _T]]) -> _T:
+def run_benchmark[T](plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, T]]) -> T:
     """Run ``work`` on a throwaway cluster, using uvloop if it is installed."""
     return run_on_cluster(plan, work, fast=True)

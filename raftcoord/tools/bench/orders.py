@@ -1,7 +1,5 @@
 """``bench orders``: orders with a key, a step and a task, alternating with the same orders in hand-written SQL."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """``bench outbox``: compares how fast the outbox relay and a hand-written loop drain a backlog in PostgreSQL."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The subprocesses of ``bench transfer --database``. The arguments are a function name and a JSON list."""
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

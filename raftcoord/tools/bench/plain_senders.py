@@ -4,8 +4,6 @@ The senders publish the same fields as the relay, but do not handle failures. Ea
 on exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager

@@ -1,7 +1,5 @@
 """Counts and delays the round trips to a server, with a proxy that works for every driver."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

@@ -4,8 +4,6 @@
 nothing. ``adapter URL CONFIG`` connects it to the cluster, like ``raftcoord participant http``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

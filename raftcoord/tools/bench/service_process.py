@@ -1,7 +1,5 @@
 """One Django service of ``bench services``, under gunicorn. Its argument is a ``ServicePlan`` in JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``bench services``: checkouts over three HTTP services, alternating between one commit and separate commits."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json
@@ -191,7 +189,7 @@ class _CheckoutServices:
                     link.request("POST", f"/{kind}", json.dumps(cart).encode(), {"Content-Type": "application/json"})
                     (response := link.getresponse()).read()
                     status = response.status
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     link.close()
                 ended_s = perf_counter()
                 if status == 200:

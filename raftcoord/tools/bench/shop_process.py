@@ -4,8 +4,6 @@
 method name and arguments, and prints each result. On an error it prints the reason to stderr and exits.
 """
 
-from __future__ import annotations
-
 import abc
 import json
 import os

@@ -1,7 +1,5 @@
 """Manages the temporary database and subprocesses (shop_process.py) for ``bench orders`` and ``bench tasks``."""
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -12,7 +10,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 from urllib.parse import quote
 
 from raftcoord.databases import drivers, registry
@@ -34,7 +32,6 @@ ITEMS: Final = 5_000
 DISTINCT, STOCK_FIRST, CHARGE_FIRST = "distinct items", "one item, stock first", "one item, charge first"
 
 _POLL_S: Final = 0.1
-_T = TypeVar("_T")
 
 
 def create_databases(stack: ExitStack, kind: str, names: Sequence[str]) -> tuple[list[str], list[int | None]]:
@@ -135,12 +132,12 @@ class ShopDatabase:
                 process.kill()
 
 
-def run_on_databases(
+def run_on_databases[T](
     benchmark: str,
     names: Sequence[str],
     delay_ms: float,
-    measure: Callable[[ShopDatabase], Iterable[_T]],
-    on_result: Callable[[_T], None],
+    measure: Callable[[ShopDatabase], Iterable[T]],
+    on_result: Callable[[T], None],
 ) -> BenchReport:
     """Run ``measure`` on each named database.
 

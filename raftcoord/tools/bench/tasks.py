@@ -1,7 +1,5 @@
 """``bench tasks``: measures task start latency, and compares a worker's throughput with a hand-written SQL loop."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

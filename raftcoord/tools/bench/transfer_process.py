@@ -5,8 +5,6 @@ from stdin. For each, it prints a JSON list with the latency in ms of every tran
 an error it prints the reason to stderr and exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -8,8 +8,6 @@
 All transfer methods are coroutines. With synchronous drivers, they block and never suspend.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple

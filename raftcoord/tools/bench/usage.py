@@ -4,8 +4,6 @@ CPU time is reported only if it is available for every process, because a partia
 another process's CPU time requires Linux.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time
@@ -60,7 +58,7 @@ class CpuMeter:
         """Return the CPU seconds used so far by each role, or {} if any process cannot be measured."""
         try:
             return {role: sum(self._cpu_time_s(role, pid) for pid in pids) for role, pids in self._pids.items()}
-        except (OSError, LookupError):
+        except OSError, LookupError:
             return {}
 
     def _cpu_time_s(self, role: str, pid: int | None) -> float:
@@ -105,7 +103,7 @@ def peak_resident_bytes(pid: int | None) -> int | None:
     """Return a process's largest resident memory so far, or None if it is unavailable."""
     try:
         return int((_PROC / str(pid) / "status").read_bytes().partition(b"VmHWM:")[2].split()[0]) * 1024
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
 
 

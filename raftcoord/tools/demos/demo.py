@@ -5,8 +5,6 @@ program in mid-commit, the resolver together with another such program, and a da
 lock is left behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence

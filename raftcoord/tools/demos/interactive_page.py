@@ -5,8 +5,6 @@ protection as a node's HTTP port (node/http/guard.py). Nodes do not serve ``appl
 buttons.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

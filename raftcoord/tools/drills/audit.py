@@ -18,8 +18,6 @@ It has no I/O. These rules must hold for every transaction that a client has beg
 The running time is linear in the number of transactions, nodes and accounts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

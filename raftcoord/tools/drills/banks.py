@@ -10,8 +10,6 @@ stopped, 1 failed with one sentence on stderr, 2 usage.
 The audit reads the books with its own SQL, and not through the participant under audit.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

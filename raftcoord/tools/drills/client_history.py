@@ -4,8 +4,6 @@ Each call is recorded with its start and end time on a single clock (``loop.time
 cluster against these responses. Nothing in the history is read directly from a node.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

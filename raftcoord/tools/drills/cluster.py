@@ -6,8 +6,6 @@ name. ``kill``, ``start``, ``pause`` and ``resume`` accept a node, a participant
 through the user's hook commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

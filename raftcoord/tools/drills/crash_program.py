@@ -4,8 +4,6 @@ The program writes a journal entry when it reaches that point. On SIGHUP it cont
 result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import signal

@@ -10,8 +10,6 @@
 audit. Only the paying program commits orders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3
@@ -21,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftcoord.databases import drivers
 from raftcoord.databases.database import ServerNotInstalled
@@ -46,8 +44,6 @@ _TABLES: Final = (
 )
 _INSERT_BATCH_ROWS: Final = 500
 _WATCH_LOCK_WAIT_MS: Final = 1
-
-_T = TypeVar("_T")
 
 
 class OrderRefused(RaftcoordError):
@@ -276,7 +272,7 @@ class AccountProbe:
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         return self._with_session(lambda session: session.execute(Statement(text, reads=True, outside=True)).rows)
 
-    def _with_session(self, work: Callable[[DriverSession], _T]) -> _T:
+    def _with_session[T](self, work: Callable[[DriverSession], T]) -> T:
         """Call ``work`` with a session, reconnecting if the server was killed since the last call."""
         if self._session is not None:
             with contextlib.suppress(ConnectionLost):

@@ -6,8 +6,6 @@ It runs the regular main program with an event observer attached. The observer s
 inside the event callback, so the node sends nothing after the failpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os
@@ -112,7 +110,7 @@ def run(arguments: list[str]) -> int:
     """Run the node and return its exit code."""
     try:
         failpoints = Failpoints(Config.load(arguments[0]).data_dir, arguments[1])
-    except (ConfigError, IndexError):  # main() reports the error
+    except ConfigError, IndexError:  # main() reports the error
         return main(arguments)
     failpoints.reload()
     signal.signal(signal.SIGUSR1, lambda *_: failpoints.reload())

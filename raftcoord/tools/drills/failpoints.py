@@ -5,8 +5,6 @@ can be armed with the same crash point. The first to reach it creates a claim fi
 disarm.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import os
@@ -99,7 +97,7 @@ def read_claim(directory: Path) -> CrashPointHit | None:
     """Return the node and transaction that reached the crash point, or None if no node has reached it yet."""
     try:
         name, txid = json.loads((directory / _CLAIM_FILE).read_text(encoding="utf-8"))
-    except (FileNotFoundError, json.JSONDecodeError):  # the file is missing, or not written yet
+    except FileNotFoundError, json.JSONDecodeError:  # the file is missing, or not written yet
         return None
     return CrashPointHit(name, TxId.parse(txid))
 

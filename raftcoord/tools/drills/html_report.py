@@ -4,8 +4,6 @@ The report opens with a one-page summary and ends with detailed figures. A Conte
 from loading resources or running scripts.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import math

@@ -4,8 +4,6 @@ In each round, two callers submit the same bookings, and one process is killed. 
 false refusal or an early return, because neither leaves wrong data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

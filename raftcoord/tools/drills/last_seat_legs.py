@@ -1,7 +1,5 @@
 """The slow participants of the last-seat drill. A booking needs a seat on an outbound and an inbound leg."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from contextlib import closing

@@ -4,8 +4,6 @@ To avoid double payment, an order is retried only if its previous transaction is
 attempted. An in-doubt transaction is resolved first. Checking the responses is left to the audit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence

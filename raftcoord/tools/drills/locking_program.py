@@ -1,7 +1,5 @@
 """A program that increments lock-protected counters until it is killed."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import time

@@ -6,8 +6,6 @@ A plot's SVG contains only lines and areas, and stretches to the page width. Lab
 percent, so they keep their size on a phone.
 """
 
-from __future__ import annotations
-
 import html
 import math
 from collections.abc import Callable, Iterable, Sequence

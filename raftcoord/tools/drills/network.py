@@ -7,8 +7,6 @@ As with TCP, a connection either delivers every byte in order or closes. Blocked
 link is healed, unless the connection has closed by then. New connections wait while a link is cut in either direction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -3,8 +3,6 @@
 Unlike a client, a link does not fail over. It returns its own node's response or raises an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterable, Iterator

@@ -7,8 +7,6 @@ A file of orders has a header and the six columns of payment_orders.tsv (PKDD'99
 separate the columns, and a title may stand above the header.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import random

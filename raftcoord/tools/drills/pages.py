@@ -3,8 +3,6 @@
 The layout is described in https://sqlite.org/fileformat2.html, section 1.6. Pages in node.db-wal are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

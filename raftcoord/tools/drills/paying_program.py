@@ -5,8 +5,6 @@ known to be aborted. After a restart, the program finds its in-doubt transaction
 through the cluster, never by reading a database.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -9,8 +9,6 @@ before acting on it. After a kill, the audit can therefore list every transactio
 those in doubt. The file is not fsynced, because drills crash processes, not machines.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import os

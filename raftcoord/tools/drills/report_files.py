@@ -1,7 +1,5 @@
 """Writes, reads and merges drill report files."""
 
-from __future__ import annotations
-
 import html
 import json
 from collections.abc import Iterable, Mapping
@@ -152,7 +150,7 @@ def _read_report(path: Path) -> dict[str, Any]:
         return _normalize_results(json.loads(text), path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-    except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
+    except ValueError, RecursionError, KeyError, TypeError, AttributeError:
         raise ConfigError(
             f"{path} does not contain a drill result; create one with `raftcoord drill run NAME -o json > "
             f"{path.stem}.json`, or with --report"

@@ -4,8 +4,6 @@ All processes are stopped, whether the coroutine returns, raises, or is interrup
 directory is removed unless it is needed for debugging.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil
@@ -14,16 +12,15 @@ import tempfile
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftcoord._internal import loops, signals
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 
-T = TypeVar("T")
 _TERMINATION_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
 
 
-def run_on_cluster(
+def run_on_cluster[T](
     plan: ClusterPlan,
     work: Callable[[DrillCluster], Coroutine[Any, Any, T]],
     keep: Callable[[T], bool] = lambda result: False,
@@ -59,7 +56,7 @@ def run_on_cluster(
     return result
 
 
-def run_interruptibly(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
+def run_interruptibly[T](work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
     """Run a coroutine like asyncio.run, but convert termination signals to KeyboardInterrupt.
 
     ``fast`` selects uvloop if it is installed. Do not use it when recording a client history: uvloop caches time() per
@@ -93,7 +90,7 @@ def catch_first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
         restore()
 
 
-async def run_in_stoppable_thread(work: Callable[[threading.Event], T]) -> T:
+async def run_in_stoppable_thread[T](work: Callable[[threading.Event], T]) -> T:
     """Run ``work(stop_event)`` in a thread.
 
     On cancellation, set the event and wait for the thread, because it may own subprocesses.
@@ -101,7 +98,7 @@ async def run_in_stoppable_thread(work: Callable[[threading.Event], T]) -> T:
     stop = threading.Event()
     working = asyncio.ensure_future(asyncio.to_thread(work, stop))
     try:
-        await asyncio.wait((working,))  # not shield, which logs a later error in Python 3.14
+        await asyncio.wait((working,))  # not shield, which logs a later error
     except asyncio.CancelledError:
         stop.set()
         with contextlib.suppress(Exception):
@@ -110,7 +107,7 @@ async def run_in_stoppable_thread(work: Callable[[threading.Event], T]) -> T:
     return working.result()
 
 
-async def _cancel_on_signal(work: Coroutine[Any, Any, T]) -> T:
+async def _cancel_on_signal[T](work: Coroutine[Any, Any, T]) -> T:
     task = asyncio.ensure_future(work)
     ended = False
 

@@ -4,8 +4,6 @@ Names and options are validated before the first drill starts. The series contin
 Ctrl-C.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ databases. The provider's books are audited after the workers have finished all 
 the order of the points at which processes die; the timing depends on the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

@@ -4,8 +4,6 @@ Each order is a request with a key. It charges a card in a step, writes to two d
 A process kills itself with SIGKILL when it reaches a point that the drill has chosen.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import itertools
@@ -151,7 +149,7 @@ class Shop:
                     return TxId.parse(client.run(buy, key=f"{KEY_PREFIX}{order.order_id}", timeout=ATTEMPT_TIMEOUT_S))
             except Refused:
                 return None
-            except (ConfigError, ProtocolError):
+            except ConfigError, ProtocolError:
                 raise
             except Exception as error:  # from raftcoord or from a driver
                 _log.warning("order %d is retried after %r", order.order_id, error)

@@ -9,8 +9,6 @@ key has an effect. These rules must hold after all undos and tasks have finished
     mailed     each sale has one mail, and each mail has a sale
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Runs built-in and user-defined drills that inject faults under load."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

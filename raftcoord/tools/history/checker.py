@@ -23,8 +23,6 @@ last entry at which the transaction was undecided.
 The time is O(n log n), because the bounds are sorted; the memory is one Evidence for each transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise

@@ -23,8 +23,6 @@ A client's ``submit`` can send a resolve; that belongs to the submit. Errors end
     InDoubt, NotKnown, no answer    leave the call open
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from dataclasses import dataclass

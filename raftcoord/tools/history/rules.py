@@ -23,8 +23,6 @@ So the rules need only a few calls of each transaction, those with the strictest
 without sorting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The protocols of the lab, each with the cost of a commit according to its paper."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Mapping

@@ -18,8 +18,6 @@ A table can name these events:
 The same events in the same order always give the same effects. This module uses no I/O, clock or random numbers.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The lab's report: one HTML file that needs no script, network or other file."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence

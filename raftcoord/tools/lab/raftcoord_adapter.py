@@ -14,8 +14,6 @@ Not guaranteed: progress without a majority of the nodes. A participant asks at 
 coordinator. If the coordinator is only silent, the participant asks two seconds after the deadline of the transaction.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Collection, Mapping, Sequence

@@ -6,8 +6,6 @@ held up         a participant voted yes, and then waited longer than ``HELD_UP_S
 without need    a transaction was aborted although no participant had refused it
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """The simulator's default workload: bank participants, transfers between them, and a total-balance audit."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -8,22 +8,18 @@ and a seed always gives the same run.
 When the process is killed, its blocking code never continues; it is cleaned up at the end of the simulation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from raftcoord.client.admin import Admin
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.tools.sim.loop import Killed
-
-_T = TypeVar("_T")
 
 
 class _GreenletSwitcher:
@@ -107,7 +103,7 @@ class BlockingRunner:
             if not self._has_ended:
                 self._switcher.enter()
 
-    def wait(self, wanted: Coroutine[Any, Any, _T]) -> _T:
+    def wait[T](self, wanted: Coroutine[Any, Any, T]) -> T:
         """Block ``work`` until the event loop has run the coroutine ``wanted``, and return its result."""
         if not self._is_over:
             self._pending = wanted
@@ -117,7 +113,7 @@ class BlockingRunner:
             raise Killed
         if self._error is not None:
             raise self._error
-        return cast("_T", self._result)
+        return cast("T", self._result)
 
     def _resume_work(self) -> Coroutine[Any, Any, Any] | None:
         """Run ``work`` until it blocks again. Return the coroutine that it waits for, or None if it has finished."""
@@ -145,7 +141,7 @@ class _BlockingAdmin(Admin):
         self._requests = client._requests
         self._owner = client
 
-    def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    def _run[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self._owner._run(call)
 
 
@@ -158,8 +154,8 @@ class BlockingClient(Client):
         self._requests = cast("Any", self)  # the resolver's requests need only ``send``
         self.admin = _BlockingAdmin(self)
 
-    async def send(self, request: Request[_T]) -> _T:
+    async def send[T](self, request: Request[T]) -> T:
         return self._run(lambda: self._client._requests.send(request))
 
-    def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    def _run[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self._blocking.wait(call())

@@ -4,8 +4,6 @@ Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.blocks
 databases restart or stall, but no fault targets a program, so the checks in living_programs.py apply throughout.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.tools.sim.living_programs import PROGRAM_SAFE_FAULTS

@@ -9,8 +9,6 @@ different nodes, until it has an outcome. Half of the keys have no time, and may
 last caller may pass another time, and must be refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

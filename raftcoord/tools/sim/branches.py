@@ -3,8 +3,6 @@
 This layer of the invariant checker tracks votes, participant replies and decisions, but not Raft messages or terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 

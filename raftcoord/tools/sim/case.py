@@ -1,7 +1,5 @@
 """Reduces a failing seed to a minimal fault plan and a timeline, for debugging."""
 
-from __future__ import annotations
-
 import platform
 import shlex
 import subprocess
@@ -113,7 +111,7 @@ def describe_build() -> str:
         git = ["git", "-C", str(root)]
         commit = _run_command([*git, "rev-parse", "--short=12", "HEAD"])
         changed = _run_command([*git, "status", "--porcelain", "--untracked-files=no"])
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return version
     return f"{version}, commit {commit}{', with changes that are not committed' if changed else ''}"
 

@@ -9,8 +9,6 @@ One thing is not simulated: pages of node.db that reach the disk in another orde
 tests cover that.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random
@@ -281,7 +279,7 @@ class SimNodeDb(NodeDb):
         self.disk.fault(self, w)
         try:
             super().write(w)
-        except (StorageError, Killed):
+        except StorageError, Killed:
             self.disk.on_failed(w)
             raise
         if w.synced:

@@ -7,8 +7,6 @@ Observation does not change a run: observers draw no random numbers and schedule
 the same. Without an observer, no event object is created.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Each transaction requests all its locks at once, so none can be part of a deadlock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

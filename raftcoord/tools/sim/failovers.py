@@ -4,8 +4,6 @@ Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.failov
 ``:locks``. Other faults are excluded, because they leave too few requests waiting.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -4,8 +4,6 @@ A request enters the HTTP port's real application in a random node's process, as
 health checks. It therefore reaches isolated nodes too. Sockets and the port's thread are not simulated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

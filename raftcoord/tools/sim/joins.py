@@ -4,8 +4,6 @@ Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.joins:
 their branches to the resolvers, and wait for them with ``finish`` (programs.py).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.tools.sim.simulation import Settings

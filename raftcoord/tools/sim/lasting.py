@@ -4,8 +4,6 @@ Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.lastin
 completed during these faults (progress_workload.py). Other faults are excluded, because they give no such promise.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.tools.sim.banks import make_bank

@@ -5,8 +5,6 @@ RECONNECT_S_MAX   every node is connected to every other node
 DECISION_S_MAX    a decision at a follower takes one round of messages and does not wait for a heartbeat (H13)
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Final

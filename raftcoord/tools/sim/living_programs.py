@@ -7,8 +7,6 @@ Both checks stop after the first fault that is not in PROGRAM_SAFE_FAULTS. Such 
 the program.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -3,8 +3,6 @@
 Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.locks:settings``.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -11,8 +11,6 @@ is due. The objects of a dead process are kept until the end, because closing it
 ``finally`` blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import random
@@ -206,7 +204,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                     continue
                 try:
                     handle.context.run(handle.callback, *handle.args)
-                except (SystemExit, KeyboardInterrupt):
+                except SystemExit, KeyboardInterrupt:
                     raise
                 except BaseException as error:
                     self._report_callback_error(handle, error)
@@ -284,8 +282,9 @@ class SimLoop(asyncio.AbstractEventLoop):
         while left := asyncio.all_tasks(self).difference(ended):
             for task in left:
                 ended.append(task)
-                with suppress(BaseException):
-                    task.get_coro().close()
+                if (coroutine := task.get_coro()) is not None:
+                    with suppress(BaseException):
+                        coroutine.close()
 
     # -- asyncio event loop interface --------------------------------------------------------------------------------
 
@@ -347,8 +346,8 @@ class SimLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None) -> asyncio.Task[Any]:
-        return asyncio.Task(coro, loop=self, name=name, context=context)
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        return asyncio.Task(coro, loop=self, **options)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Report an unhandled exception to ``on_error``, unless the process is dead or the loop is closed."""

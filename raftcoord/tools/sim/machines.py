@@ -1,7 +1,5 @@
 """Simulated machines, their crash points and message faults. world.py controls them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -5,13 +5,11 @@ not repeated here. They apply the committed commands in order. Past decisions an
 state can be looked up at any log index.
 """
 
-from __future__ import annotations
-
 import abc
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import groupby
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from raftcoord import limits
 from raftcoord.consensus import engine
@@ -47,7 +45,6 @@ from raftcoord.types import State, TxId, Verdict
 END_OF_LOG: Final = 1 << 62
 """A sentinel index greater than that of any log entry."""
 
-M = TypeVar("M", bound="TableModel")
 
 Difference = tuple[TxId | None, str]
 """A mismatch between a ledger and the model, as (affected txid or None, description)."""
@@ -787,7 +784,7 @@ class LedgerModel:
         chosen = (models[f"{table.name.title().replace('_', '')}Model"] for table in TABLES)
         self._models: dict[type[TableModel], TableModel] = {model: model(self) for model in chosen}
 
-    def __getitem__(self, model: type[M]) -> M:
+    def __getitem__[M: TableModel](self, model: type[M]) -> M:
         """Return the instance of the given table model class."""
         return cast("M", self._models[model])
 

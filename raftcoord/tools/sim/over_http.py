@@ -4,8 +4,6 @@ Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.over_h
 bank and two HTTP services that keep the same accounts (services.py). Only the first checks Raftcoord-Expect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping

@@ -8,8 +8,6 @@ does. If the parent process dies, a worker ends after its current seed. A result
 seeds that it ran before.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os
@@ -127,7 +125,7 @@ class _Pool:
     def _receive_from(self, worker: SeedWorker) -> Iterator[JobResult]:
         try:
             message = json.loads(worker.conn.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             code = worker.wait_for_exit()
             if worker.dismissed:  # normal exit: the worker has returned all its results
                 self._workers.remove(worker)
@@ -221,7 +219,7 @@ def read_cpu_wait_s(pid: int | None) -> float:
     """Return the total time that a process has waited for a CPU (s), or 0 where the system does not report it."""
     try:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0
 
 
@@ -244,7 +242,7 @@ def _worker_main(conn: connection.Connection, job: SeedJob) -> None:
                     send("result", job.run(seed))
     except ConfigError as error:
         send("trouble", str(error))
-    except (EOFError, BrokenPipeError):
+    except EOFError, BrokenPipeError:
         return  # the parent is gone
     except Exception as error:
         send("trouble", f"{job.blamed} failed: {type(error).__name__}: {error}")

@@ -4,8 +4,6 @@ The programs also call participants. Their sessions, and the resolvers' sessions
 session.py. A program can be killed or suspended at a crash point before and after each statement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -104,7 +102,7 @@ class ResolverSession(_SimSession, DriverSession):
     async def _execute_with_timeout(self, statement: Statement) -> Result:
         try:
             # A simulation is never interrupted, so no cancellation can be lost.
-            return await asyncio.wait_for(self.connection.execute(statement), _STATEMENT_TIMEOUT_S)  # noqa: TID251
+            return await asyncio.wait_for(self.connection.execute(statement), _STATEMENT_TIMEOUT_S)
         except TimeoutError:
             self.connection.disconnect()
             raise ConnectionLost("the simulated database did not answer") from None
@@ -175,7 +173,7 @@ class Program:
                     raise _OutOfStock
                 if rng.random() < 0.3 and tx.txid is not None:
                     self._databases.effects.read.add(txid)
-        except (_OutOfStock, Declined):
+        except _OutOfStock, Declined:
             return "left with an exception"
         except InDoubt:
             return "InDoubt"
@@ -297,7 +295,7 @@ class SnapshotReader:
             await asyncio.sleep(self._rng.expovariate(1 / _SNAPSHOT_INTERVAL_S))
             try:
                 shown = await self._read_balances()
-            except (RaftcoordError, SqlError, ConnectionLost):
+            except RaftcoordError, SqlError, ConnectionLost:
                 self._databases.check_snapshot(self._process.name, {})
             else:
                 self._databases.check_snapshot(self._process.name, shown)

@@ -1,7 +1,5 @@
 """The clients of lasting.py, and the checks that their submits commit and are completed while a fault lasts."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping

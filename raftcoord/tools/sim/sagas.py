@@ -5,8 +5,6 @@ back if the saga is aborted. The amounts for the other banks come from the resul
 undos fail a few times, so that the earlier ones could overtake them.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

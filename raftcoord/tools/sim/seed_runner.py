@@ -3,8 +3,6 @@
 Each seed gets exactly one result, even if the simulation raises.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import traceback

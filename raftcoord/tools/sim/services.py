@@ -5,8 +5,6 @@ replaced. Each service keeps accounts on a separate machine. It can execute a re
 twice, or execute it after the abort has overtaken it or its sender has died.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -4,8 +4,6 @@ A change acknowledged by one instance is immediately visible to all others. The 
 one instance uses at a time. Instances never wait for each other: if an account is locked, they vote no.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 These are the product's own limits. The simulation passes its values to everything that it starts.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

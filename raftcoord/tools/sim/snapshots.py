@@ -3,8 +3,6 @@
 See programs.py. At the same time, programs and transactions take locks, as in locks.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

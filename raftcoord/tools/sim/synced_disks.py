@@ -3,8 +3,6 @@
 This layer of the invariant checker tracks disks and the committed log, but not votes, messages or participants.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable, Sequence

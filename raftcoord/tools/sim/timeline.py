@@ -11,8 +11,6 @@ is the same.
     the product's own log   level INFO and higher
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Founds the cluster at the previous version, and raises the version in the middle of the run."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Checks that the instance that voted finishes the branch, for as long as its process runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks that no request keeps waiting while its client can reach a majority that could answer it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

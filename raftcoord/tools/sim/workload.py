@@ -4,8 +4,6 @@ They repeat requests, propose ABORT during a commit, cancel early, run the prepa
 participants. ``records`` holds every request and response for the history checker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """Data directories of nodes, for the tests of backups."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

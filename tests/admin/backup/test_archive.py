@@ -1,7 +1,5 @@
 """A backup is complete, or it is refused and nothing is changed."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

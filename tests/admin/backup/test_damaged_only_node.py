@@ -1,7 +1,5 @@
 """A cluster's only node can still copy its damaged ledger, and each way to do so warns."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

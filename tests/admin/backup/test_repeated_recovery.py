@@ -1,7 +1,5 @@
 """A recovered cluster meets nodes that missed the recovery: original nodes, and those of an earlier recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine

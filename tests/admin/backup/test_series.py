@@ -1,7 +1,5 @@
 """``backup DIRECTORY --keep-days`` and ``restore DIRECTORY``."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,14 +1,10 @@
 """Helpers for finding report rows and running SQL programs without a database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.databases.programs import Result, SqlError, SqlProgram
-
-_T = TypeVar("_T")
 
 
 def having(rows: Iterable[Row], *parts: str) -> Row:
@@ -30,7 +26,7 @@ def troubles(rows: Iterable[Row]) -> list[Row]:
     return [row for row in rows if row.verdict > Severity.NOTE]
 
 
-def run(steps: SqlProgram[_T], replies: dict[str, list[tuple[Any, ...]] | SqlError]) -> _T:
+def run[T](steps: SqlProgram[T], replies: dict[str, list[tuple[Any, ...]] | SqlError]) -> T:
     """Run ``steps``. Each statement gets the first of ``replies`` whose key it contains, or no rows."""
     try:
         statement = next(steps)
@@ -39,5 +35,5 @@ def run(steps: SqlProgram[_T], replies: dict[str, list[tuple[Any, ...]] | SqlErr
             failed = isinstance(reply, SqlError)
             statement = steps.throw(reply) if failed else steps.send(Result(reply, None, len(reply)))
     except StopIteration as stop:
-        result: _T = stop.value
+        result: T = stop.value
         return result

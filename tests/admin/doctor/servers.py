@@ -1,7 +1,5 @@
 """Private database servers for tests that change settings or users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

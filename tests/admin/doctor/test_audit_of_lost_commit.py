@@ -1,7 +1,5 @@
 """The audit finds a lost commit if it has the URL of the participant's database."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

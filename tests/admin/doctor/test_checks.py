@@ -1,7 +1,5 @@
 """Doctor checks on synthetic input: clocks, nodes, disks, versions and database settings."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

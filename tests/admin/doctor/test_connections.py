@@ -1,7 +1,5 @@
 """The doctor's rows about connection limits, on real servers."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator

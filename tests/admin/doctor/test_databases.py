@@ -1,7 +1,5 @@
 """Doctor checks against real databases, including whether the suggested commands fix the problems."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Iterator

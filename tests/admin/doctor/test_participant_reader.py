@@ -1,7 +1,5 @@
 """The audit lists exactly the commits that a participant's database lacks."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The doctor's advice about blocking sessions and keepalive settings, followed on real servers."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

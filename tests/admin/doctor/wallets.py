@@ -1,7 +1,5 @@
 """Participants that book one row per transfer, so that a missing or repeated transfer is visible."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

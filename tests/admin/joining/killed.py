@@ -1,7 +1,5 @@
 """Runs the command line, and kills it before a call: python -m ... FUNCTION NUMBER ARGUMENT..."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import pkgutil

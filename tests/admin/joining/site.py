@@ -1,7 +1,5 @@
 """A local node with one committed transaction, and the commands that let other nodes of this machine join it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import defaultdict

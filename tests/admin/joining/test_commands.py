@@ -1,7 +1,5 @@
 """raftcoord node invite and node join."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The local node keeps its state when it gets TLS and a new address."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

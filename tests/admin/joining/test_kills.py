@@ -1,7 +1,5 @@
 """After kill -9 at any stage of a join, on either side, repeating the same commands completes it."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generated stories of one key. Each continues between the check's reads, and after the check."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from random import Random

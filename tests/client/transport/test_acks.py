@@ -1,7 +1,5 @@
 """Commit acknowledgements from any thread are batched, and none is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

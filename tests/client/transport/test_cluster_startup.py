@@ -1,7 +1,5 @@
 """The client waits for a new cluster to form."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.client.scripted_node import CLUSTER, client_of, cluster

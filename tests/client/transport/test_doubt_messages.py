@@ -1,7 +1,5 @@
 """The message of InDoubt does not quote a later refusal, which would say that nothing was attempted."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

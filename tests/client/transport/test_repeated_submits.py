@@ -1,7 +1,5 @@
 """A node that is still running a decided txid has not compared the payloads, so its refusal is not final."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The cost of an AsyncClient's check for a connection that ended while its event loop was stopped."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

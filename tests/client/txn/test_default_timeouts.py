@@ -1,7 +1,5 @@
 """A default timeout does not roll back a transaction in one database that has no key and no step."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Ctrl-C or cancellation at any commit step propagates with an accurate note, and releases every connection."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

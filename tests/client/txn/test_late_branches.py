@@ -1,7 +1,5 @@
 """A timeout during the prepare phase is attributed to the slow branch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

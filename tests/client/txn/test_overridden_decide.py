@@ -1,7 +1,5 @@
 """A program that overrides ``decide``, such as a crash test, sees the decision of each block."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Branches prepare and commit concurrently if their drivers support it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

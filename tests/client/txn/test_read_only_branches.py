@@ -1,7 +1,5 @@
 """Read-only branches are detected, skip the prepare, and commit last."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

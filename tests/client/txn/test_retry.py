@@ -1,7 +1,5 @@
 """``client.run`` retries only when the previous attempt is certain not to have committed."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sqlite3

@@ -1,7 +1,5 @@
 """A transaction that starts inside another one is refused, unless it is independent of the outer one's outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The reference model of the notes table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.core.tables.notes import Note, Notes

@@ -1,7 +1,5 @@
 """A test-only table that keeps the latest text for each name."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, NamedTuple, Self
 
 from raftcoord.core.tables.table import (

@@ -1,7 +1,5 @@
 """The models from SQLAlchemy's ORM tutorial, unchanged."""
 
-from __future__ import annotations
-
 from sqlalchemy import ForeignKey, String
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 

@@ -5,8 +5,6 @@
 It connects when it reads the first line from stdin. Each line names a row of the table and an order to place there.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

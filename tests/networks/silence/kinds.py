@@ -4,8 +4,6 @@ The application calls ``serve`` and ``order``, and the test calls ``books``. The
 kind update the same row, so a lock that a dead session holds blocks the next order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import ssl

@@ -4,8 +4,6 @@ PostgreSQL keeps its default time limits. PgBouncer has the manual's keepalive s
 where raftcoord sets no limit on an idle participant's session.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

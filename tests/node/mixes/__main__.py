@@ -1,7 +1,5 @@
 """Runs generated mixes, and prints one line for each. Exits with 1 if a mix breaks a rule."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Draws mixes of small clients, fleets and jobs."""
 
-from __future__ import annotations
-
 import random
 from typing import Final, Literal, NamedTuple
 

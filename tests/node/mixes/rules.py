@@ -1,7 +1,5 @@
 """What each client of a mix can expect, according to "Run a batch job next to other clients" in the manual."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

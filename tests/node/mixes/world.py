@@ -3,8 +3,6 @@
 The connections and the participants' functions are models, and a decision takes no time.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs generated changes, and prints how often each verdict occurred. Exits with 1 if a change breaks a rule."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

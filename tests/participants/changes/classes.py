@@ -1,7 +1,5 @@
 """Draws two versions of the classes of a payload, a result or a job's argument, and writes their source."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple

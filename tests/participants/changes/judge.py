@@ -4,8 +4,6 @@ A value that the second class has no field for must keep the branch or job waiti
 default that was not given. In a result or job, only a pydantic model records its given fields.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import sys

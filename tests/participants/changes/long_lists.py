@@ -1,7 +1,5 @@
 """Generates an order with many lines, and describes its values in each phase, before and after a class change."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """``python -m tests.participants.generated [ROW]...`` judges many programs, and prints those that break a rule."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Performs a program's actions on a real database. Every error comes from the database itself."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

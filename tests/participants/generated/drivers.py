@@ -3,8 +3,6 @@
 A row's name looks like ``mariadb/pymysql/connect_with/traced`` or ``postgresql/asyncpg/async``.
 """
 
-from __future__ import annotations
-
 import ctypes.util
 import subprocess
 import sys

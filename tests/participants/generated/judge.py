@@ -7,8 +7,6 @@
 - A write that raftcoord's lock timeout has prevented is stored by a retry, and a deadlock refuses no request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Sets this process up for one row of the table of drivers, and judges programs. ``Row.run`` starts it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import pkgutil

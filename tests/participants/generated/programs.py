@@ -1,7 +1,5 @@
 """A program is three lists of actions, and the requests that run them. A seed determines all of it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Real MongoDB servers, and participants that use them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

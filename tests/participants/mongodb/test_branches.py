@@ -1,7 +1,5 @@
 """Branch records in MongoDB: results, conflicts, unknown commits, retention and lost data."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing, suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """URLs, the application's clients, authentication and unsuitable servers."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A dead instance's transaction is ended, and no other."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A MongoDB participant whose database has lost commits, or only seems to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any

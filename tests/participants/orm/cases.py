@@ -1,7 +1,5 @@
 """The tests for one ORM on one database. Their judge is the same function in the ORM's plain transaction."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

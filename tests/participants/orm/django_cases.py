@@ -1,7 +1,5 @@
 """A function's caught errors, and its other connections, with Django. test_django_cases.py runs this file."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

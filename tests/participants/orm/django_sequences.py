@@ -6,8 +6,6 @@ The thread can lose its connection before any request. In SQLite, another writer
 participant's BEGIN IMMEDIATE fails. Both runs must have the same reads, signals, hooks, cached values and rows.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import sqlite3

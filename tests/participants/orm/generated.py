@@ -1,7 +1,5 @@
 """Performs the actions of generated programs through an ORM."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -7,8 +7,6 @@ protocol below for each stack. To judge another release, put its source first:
 ``PYTHONPATH=RELEASE:RELEASE/cli:. python -P -m ...``.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random
@@ -141,7 +139,7 @@ def _run_plainly(application: Application, calls: tuple[Call, ...], skipped: set
     def attempt(number: int, call: Call) -> bool:
         try:
             application.run_plainly(lambda db: _call(application, db, call, number))
-        except (VoteNo, KeyError):
+        except VoteNo, KeyError:
             return False
         return True
 

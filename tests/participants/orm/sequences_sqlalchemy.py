@@ -1,7 +1,5 @@
 """The SQLAlchemy service of sequences.py. Each row records the state that its function has found on the connection."""
 
-from __future__ import annotations
-
 import random
 import threading
 from contextlib import closing, suppress

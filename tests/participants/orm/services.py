@@ -1,7 +1,5 @@
 """One small service in each ORM, with the same operations on a table of items."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

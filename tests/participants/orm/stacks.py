@@ -3,8 +3,6 @@
 ``adapt`` changes a participant's class so that its functions reach the session as that stack's code does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

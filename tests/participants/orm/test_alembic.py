@@ -1,7 +1,5 @@
 """Alembic's autogenerate drops a participant's tables without the guide's filter, and the manual's repairs work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path

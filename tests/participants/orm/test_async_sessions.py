@@ -1,7 +1,5 @@
 """Participants with asynchronous sessions: their event loop, time limits, and failures on each driver."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -18,7 +16,6 @@ import anyio
 import asyncpg
 import pytest
 import sqlalchemy as sa
-from packaging.version import Version
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -132,8 +129,6 @@ def test_function_that_times_out_its_query_fails_once(start: Any, url: str, driv
     assert vote.kind is VoteKind.NO
     assert "has cancelled one of its queries" in vote.reason
     assert shop.calls == 1
-    if driver == "aiosqlite" and Version(sa.__version__) < Version("2.0.59"):
-        pytest.skip("the next order needs SQLAlchemy 2.0.59, which unlocks the file after a cancelled query")
     assert shop.order(lambda session: insert(session, 2)) == Vote.yes()
     assert stored(url) == [2]
 

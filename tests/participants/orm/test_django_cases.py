@@ -1,7 +1,5 @@
 """Runs django_cases.py on each database."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs django_sequences.py on each database."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The manual's participants with ORM models run, and pass both type checkers."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The remedies that SqlAlchemyDatabase's refusals name work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """The round trips of one branch for each adapter and driver, with one statement each in reserve and confirm."""
 
-from __future__ import annotations
-
 import math
 from contextlib import closing
 from typing import Any

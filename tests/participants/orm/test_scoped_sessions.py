@@ -1,7 +1,5 @@
 """Existing code with a scoped session runs inside the branch's transaction, or its call fails and stores nothing."""
 
-from __future__ import annotations
-
 import contextvars
 import gc
 import threading

@@ -1,7 +1,5 @@
 """Each request of a SQLAlchemy participant begins as a new checkout does."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A function's writes commit with its branch, or its call fails: on every driver, and with each kind of session."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

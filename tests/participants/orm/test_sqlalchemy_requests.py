@@ -1,7 +1,5 @@
 """A request of a SQLAlchemy participant leaves nothing behind for the next."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any

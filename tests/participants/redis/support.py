@@ -1,7 +1,5 @@
 """Real Redis and Valkey servers, and participants that use them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A Redis with data keeps it when its operator follows the participant's errors and the manual."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

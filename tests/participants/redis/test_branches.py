@@ -1,7 +1,5 @@
 """Branch records in Redis: results, concurrent instances, retention and unsuitable servers."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The ``redis`` argument watches reads, and applies all writes or none."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A Redis participant whose server has lost commits, or whose settings can lose some."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The script is sent once, and each write is applied once whenever Redis forgets the script."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``python -m tests.participants.replicated [CASE]...`` prints one line for each case."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from fnmatch import fnmatchcase

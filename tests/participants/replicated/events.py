@@ -3,8 +3,6 @@
 An event raises AssertionError if it cannot continue, for example because a message is missing.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The money is exact, and neither damage nor a loss is reported. Only an asynchron
 must then stop, and the manual's repair must make the money exact and resume them.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

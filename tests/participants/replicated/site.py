@@ -1,7 +1,5 @@
 """A node and two banks. Two processes serve alice from the replicated database, and bob runs here, on SQLite."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """The cases of this package. The default tests run a sample on PostgreSQL."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.participants.replicated.judge import CASES, judge

@@ -1,7 +1,5 @@
 """Replicated servers with the database ``bank``, and a name that can move between them."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """``python -m tests.participants.store_events [CASE]...`` prints the table of stores and events."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import sys

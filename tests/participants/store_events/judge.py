@@ -9,8 +9,6 @@ arrive. The rules:
 4. After the way back, an order commits, the status is clean, and the stock is exact.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``python -m tests.participants.store_events.long_run`` checks that a fault without a loss stops no participant."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import random

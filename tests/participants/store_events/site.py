@@ -1,7 +1,5 @@
 """A new cluster of real nodes, and the processes of its participants."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 No function checks the free stock, so only raftcoord can refuse an order in an empty store.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Any, Final

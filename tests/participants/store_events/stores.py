@@ -1,7 +1,5 @@
 """The stores. To add one, write a class that reads and replaces its data, and list it in STORES."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import signal

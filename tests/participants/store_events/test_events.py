@@ -1,7 +1,5 @@
 """The cases of this package. The default tests run each event, each way and each store but MySQL at least once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache

@@ -1,7 +1,5 @@
 """Replicated servers whose faults lose no acknowledged commit. Each fault returns when every server runs again."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

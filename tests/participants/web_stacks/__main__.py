@@ -1,7 +1,5 @@
 """``python -m tests.participants.web_stacks STACK DATABASE`` prints the totals of one run, and its result."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

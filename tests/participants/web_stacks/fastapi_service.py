@@ -1,7 +1,5 @@
 """A FastAPI service whose views and participant share a repository, an engine and the server's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

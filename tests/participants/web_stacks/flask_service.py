@@ -1,7 +1,5 @@
 """A Flask service whose views and participant share ``db.session``. Some views also use ``raftcoord.flask``."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

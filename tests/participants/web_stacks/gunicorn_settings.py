@@ -1,7 +1,5 @@
 """gunicorn's configuration for both services."""
 
-from __future__ import annotations
-
 from typing import Any
 
 control_socket_disable = True  # by default, all instances would share one socket in the home directory

@@ -6,8 +6,6 @@
 - A web request fails only if its server is killed, and each successful one is stored once.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

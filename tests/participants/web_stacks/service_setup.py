@@ -1,7 +1,5 @@
 """The setup of both services. The environment has their URL, and whether it leads to a pooler."""
 
-from __future__ import annotations
-
 import logging
 import os
 import uuid

@@ -1,7 +1,5 @@
 """Three nodes, a resolver and two banks. Two web servers serve alice, and bob runs here, on SQLite."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

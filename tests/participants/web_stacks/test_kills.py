@@ -1,7 +1,5 @@
 """The runs of this package. The default tests make one round of faults per stack, on PostgreSQL."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

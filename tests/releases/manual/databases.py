@@ -1,7 +1,5 @@
 """Follows the guides about transactions over databases."""
 
-from __future__ import annotations
-
 from textwrap import indent
 
 from tests.participants.redis import support as redis

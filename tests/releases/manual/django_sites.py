@@ -1,7 +1,5 @@
 """Follows the guides whose programs are Django projects."""
 
-from __future__ import annotations
-
 import shutil
 from textwrap import indent
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Follows the README and the guides about participants."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from subprocess import Popen

@@ -1,7 +1,5 @@
 """A reader's directory, in which the blocks of a page run as separate processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

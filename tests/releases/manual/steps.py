@@ -1,7 +1,5 @@
 """Follows the guides about steps and tasks."""
 
-from __future__ import annotations
-
 import shutil
 
 import httpx

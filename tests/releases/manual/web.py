@@ -1,7 +1,5 @@
 """Follows the guides for FastAPI, Flask and gRPC."""
 
-from __future__ import annotations
-
 from tests.releases.manual.project import PYTEST, Project
 from tests.releases.manual.steps import save_payments
 

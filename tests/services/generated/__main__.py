@@ -1,7 +1,5 @@
 """Plays generated stories of joined services on one kind of database. A story that breaks a rule is printed."""
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import itertools

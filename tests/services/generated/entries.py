@@ -1,7 +1,5 @@
 """Runs a request with plain connections, in an SQLAlchemy session, or in a Django block."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Fixed stories. Each fails if one of the protocol's rules is removed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.services.generated.stories import (

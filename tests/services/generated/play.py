@@ -1,7 +1,5 @@
 """Runs one story: its requests, the network between the services, and the faults."""
 
-from __future__ import annotations
-
 import contextvars
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """The rules. They use what the application has observed and the ledger's verdicts, but no receipt's content."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any

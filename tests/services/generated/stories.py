@@ -1,7 +1,5 @@
 """A story is a list of requests to the service "order". Its ``repr`` is the input for ``--replay``."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

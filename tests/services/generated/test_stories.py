@@ -1,7 +1,5 @@
 """The fixed stories and those of one seed. They run in another process, because they configure Django."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

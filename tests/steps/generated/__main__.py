@@ -1,7 +1,5 @@
 """Plays generated stories on one kind of database. A story that breaks a rule is reduced and printed."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import faulthandler

@@ -1,7 +1,5 @@
 """The application: its steps, undos and tasks, and an interpreter that records the results of each attempt."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The entry points. Each runs the program of a request, and returns its result or raises its exception."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

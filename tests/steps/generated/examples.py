@@ -1,7 +1,5 @@
 """Stories that every run plays first, because few seeds generate them. Add the reduced story of each fixed bug."""
 
-from __future__ import annotations
-
 from tests.steps.generated.entries import ENTRIES
 from tests.steps.generated.stories import (
     HOUR,

@@ -3,8 +3,6 @@
 After a crash every point raises Crash, so no clean-up reaches a database or the provider.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

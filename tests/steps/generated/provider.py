@@ -9,8 +9,6 @@ declined   a refusal, which is stored under the key
 500        an error after the effect, which is stored under the key
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass

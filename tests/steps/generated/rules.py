@@ -5,8 +5,6 @@ last is allowed only while the provider's behaviour leaves no safe action. The a
 attempts have committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

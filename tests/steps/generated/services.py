@@ -1,7 +1,5 @@
 """The participants that the application calls."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """A story is a list of requests, worker rounds and waits. Its ``repr`` is the input for ``--replay``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import MISSING, dataclass, fields, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The stories of one seed, for each kind of database. They run in another process, because they configure Django."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

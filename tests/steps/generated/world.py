@@ -1,7 +1,5 @@
 """Plays stories on two real databases and a test cluster, or on one database without nodes."""
 
-from __future__ import annotations
-
 import threading
 import time
 import unittest

@@ -1,7 +1,5 @@
 """Leaves a committed, an aborted and two prepared branches in an accounts file, and prints their txids."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

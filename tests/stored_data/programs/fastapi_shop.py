@@ -3,8 +3,6 @@
 The database is the only resource of a cluster.yaml, and must be a SQLite file.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Commits one transaction and aborts another, with the accounts file ``bank-a.db`` as the participant."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 It prints each participant's identity, and the txid, payload and result of each branch.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Each transaction inserts an order and writes a message. The inbox has seen the first message.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -8,8 +8,6 @@ Each order has its name as its key:
     killed          the process exits during the step
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

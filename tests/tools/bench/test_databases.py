@@ -1,7 +1,5 @@
 """``bench databases`` measures both variants and checks its counts against the databases."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """``bench growth`` counts only acknowledged decisions, cleans up, and reports partial results on Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """``bench hops`` traces every hop of a decision, and the hops add up to the client's latency."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

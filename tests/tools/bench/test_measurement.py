@@ -1,7 +1,5 @@
 """The benchmarks' load loops."""
 
-from __future__ import annotations
-
 import asyncio
 from time import perf_counter
 

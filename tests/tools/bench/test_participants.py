@@ -1,7 +1,5 @@
 """`raftcoord bench transfer --database` on real databases."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

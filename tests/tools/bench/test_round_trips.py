@@ -1,7 +1,5 @@
 """The simulated network. Times have only lower bounds, which hold on a machine of any speed."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, closing
 from unittest import mock

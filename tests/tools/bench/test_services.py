@@ -1,7 +1,5 @@
 """``bench services``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

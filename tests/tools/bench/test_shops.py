@@ -1,7 +1,5 @@
 """`raftcoord bench orders` and `bench tasks` on real databases."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

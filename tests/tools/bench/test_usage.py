@@ -1,7 +1,5 @@
 """CPU time covers all processes during the measured interval, and is omitted if it is incomplete."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The database demo survives its kills, and its audit detects tampering."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

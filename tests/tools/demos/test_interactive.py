@@ -1,7 +1,5 @@
 """``raftcoord demo --hold`` accepts faults over HTTP, then audits and cleans up on Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

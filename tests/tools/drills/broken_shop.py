@@ -3,8 +3,6 @@
 RAFTCOORD_BUG=forget-undo python -m tests.tools.drills.broken_shop drill run shop --rounds 2
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

@@ -3,8 +3,6 @@
 RAFTCOORD_BUG=retry-at-once python -m tests.tools.drills.broken_submit drill run last-seat
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

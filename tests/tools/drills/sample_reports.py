@@ -1,7 +1,5 @@
 """Sample reports of drills, with text that must be escaped."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from xml.etree import ElementTree as Xml

@@ -1,7 +1,5 @@
 """The audit detects each kind of violation and identifies the transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

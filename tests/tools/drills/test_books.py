@@ -1,7 +1,5 @@
 """Reading the books of an SQLite bank."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each drill detects a bug injected into real nodes and reports the expected violation."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A killed client's transactions reach the audit, and branches that stay prepared are reported."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

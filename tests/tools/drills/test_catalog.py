@@ -1,7 +1,5 @@
 """A drill is added in one place, and is listed, checked and run from there."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

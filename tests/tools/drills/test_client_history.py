@@ -1,7 +1,5 @@
 """The client history records responses and tracks in-doubt transactions."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The crash matrix passes on real servers and detects violations."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from itertools import chain

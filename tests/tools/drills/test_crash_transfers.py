@@ -1,7 +1,5 @@
 """The PostgreSQL-to-MariaDB transfer drill passes under kills, and its audit detects failures."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Database banks record committed orders on both sides and keep no trace of refused orders."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import replace

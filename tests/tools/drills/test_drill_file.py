@@ -1,7 +1,5 @@
 """User-defined drill files are validated strictly, and their steps run in order."""
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

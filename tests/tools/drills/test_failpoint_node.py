@@ -1,7 +1,5 @@
 """A failpoint node kills itself exactly at the configured point."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Each fault affects and heals only its target node or participant."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The last-seat drill passes under real kills, and detects each kind of wrong response."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The load generator pays each order at most once, whatever responses it receives."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

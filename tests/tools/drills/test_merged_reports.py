@@ -1,7 +1,5 @@
 """``raftcoord report`` merges JSON and HTML reports into one table."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

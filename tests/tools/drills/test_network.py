@@ -1,12 +1,10 @@
 """The fault-injecting proxy, on real sockets: a cut link buffers data and delivers it in order after healing."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import pytest
 
@@ -15,7 +13,6 @@ from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tools.drills import network as networks
 from raftcoord.tools.drills.network import BUFFER_BYTES_MAX, BreakableNetwork
 
-T = TypeVar("T")
 TIMEOUT_S = 10.0
 SILENCE_S = 0.1
 
@@ -52,7 +49,7 @@ async def is_silent(reader: asyncio.StreamReader) -> bool:
     return False
 
 
-def run_with_proxy(directory: Path, scene: Callable[[ProxiedConnection], Awaitable[T]]) -> T:
+def run_with_proxy[T](directory: Path, scene: Callable[[ProxiedConnection], Awaitable[T]]) -> T:
     """Run ``scene`` with a connection from n1 to n2 through the proxy."""
     config = write_local_config(directory)
 

@@ -1,14 +1,12 @@
 """A NodeLink returns its own node's response or raises an error."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import random
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -25,7 +23,6 @@ from raftcoord.tools.drills.faults.record import Leader
 from raftcoord.tools.drills.node_link import NodeLink, wait_for_leader
 from raftcoord.types import NodeName, State, TxId
 
-T = TypeVar("T")
 KNOWN, UNKNOWN = TxId.new(), TxId.new()
 CLOSED = socket.socket()
 CLOSED.bind(("127.0.0.1", 0))
@@ -81,7 +78,7 @@ def config_of(port: int) -> NodeConfig:
     return NodeConfig(NodeName("n1"), Address("127.0.0.1", CLOSED_PORT), Address("127.0.0.1", port), Path("n1"))
 
 
-def run_with_link(scene: Callable[[NodeLink, FakeNode], Awaitable[T]]) -> T:
+def run_with_link[T](scene: Callable[[NodeLink, FakeNode], Awaitable[T]]) -> T:
     async def scenario() -> T:
         node = FakeNode()
         server = await listen("127.0.0.1", 0, lambda: node, max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX, label="test")

@@ -1,7 +1,5 @@
 """Orders are read exactly, or refused with the line and the reason."""
 
-from __future__ import annotations
-
 import codecs
 from itertools import islice
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Partition faults cut the right links, check both sides, and always heal the network."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Short runs of the drills and the demo with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Report files are self-contained, escape untrusted text, and are opened before the drill starts."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A drill's text report gives the claim, actions and result, and ends with the rerun command."""
 
-from __future__ import annotations
-
 import math
 import shlex
 

@@ -1,7 +1,5 @@
 """Option validation, verdicts and the JSON form of reports."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """A series validates all its drills first, then runs them in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The shop drill passes under real kills, and its audit detects each kind of provider discrepancy."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A node detects each kind of journal corruption that the drills inject."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

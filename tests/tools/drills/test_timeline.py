@@ -1,7 +1,5 @@
 """The timeline groups client results by time step and by fault phase."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Joined services keep serving orders through everyday events, and the drill detects each way in which they do not."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

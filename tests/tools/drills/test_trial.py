@@ -1,14 +1,12 @@
 """A trial passes only if the cluster recovers, commits at least one order, and passes the audit."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -22,7 +20,6 @@ from raftcoord.tools.drills.report import DrillReport, Event
 from raftcoord.tools.drills.trial import Trial
 from raftcoord.types import Answer, Outcome, Payload, State, TxId
 
-T = TypeVar("T")
 SOURCE = OrderGenerator(1, banks=1, accounts=5)
 ORDERS: tuple[Order, ...] = tuple(islice(SOURCE.orders(), 5))
 
@@ -89,7 +86,7 @@ def make_fake_fault(world: FakeCluster, error: RaftcoordError | None = None) -> 
     return fault
 
 
-def run_fake_trial(world: FakeCluster, work: Callable[[Trial], Awaitable[T]]) -> tuple[T, Trial, list[Event]]:
+def run_fake_trial[T](world: FakeCluster, work: Callable[[Trial], Awaitable[T]]) -> tuple[T, Trial, list[Event]]:
     events: list[Event] = []
 
     async def scenario() -> tuple[T, Trial]:

@@ -9,8 +9,6 @@ If an answer has no index, the search uses the smallest possible one, because la
 smaller one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

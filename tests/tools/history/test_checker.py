@@ -1,7 +1,5 @@
 """The checker detects and explains every impossible response, and accepts all others."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import sys

@@ -1,7 +1,5 @@
 """The checker and a general search agree on small histories, and every rule of the checker is necessary."""
 
-from __future__ import annotations
-
 import random
 import types
 from collections import Counter

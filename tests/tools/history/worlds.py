@@ -5,8 +5,6 @@ applied a prefix of it. A node answers like one of raftcoord: it returns a decis
 and UNDECIDED or FORGOTTEN only after a read barrier.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Common mistakes in commit protocols, each with a seed that exposes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Protocols that never finish: one sends messages endlessly, one ignores them, and one hangs in its handler."""
 
-from __future__ import annotations
-
 import sys
 
 from raftcoord.tools.lab.catalog import CommitProtocol

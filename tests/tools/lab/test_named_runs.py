@@ -1,7 +1,5 @@
 """The five example runs and the commit costs in the manual match the lab's results."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The lab's HTML report renders correctly in a browser."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

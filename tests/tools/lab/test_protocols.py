@@ -1,7 +1,5 @@
 """The lab's protocols behave as their papers describe, and deviations are detected."""
 
-from __future__ import annotations
-
 import ast
 import math
 from pathlib import Path

@@ -7,8 +7,6 @@ Run it from the root of the repository. A seed counts only if it holds without t
 was not found.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """Injected bugs that show only when a waiting client loses nodes."""
 
-from __future__ import annotations
-
 from raftcoord.client.locks import AsyncLock, _Lease
 from raftcoord.client.transport import failover
 from raftcoord.node.lock_queue import LockQueue

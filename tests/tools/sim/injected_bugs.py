@@ -4,8 +4,6 @@
 this module replaces the bugs in tests/consensus that break all traffic or that depend on another bug.
 """
 
-from __future__ import annotations
-
 import pickle
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Injected bugs in the journal's syncing, crash recovery and truncation."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftcoord.storage import files

@@ -4,8 +4,6 @@ docs/internals/testing.md explains how the simulator detects them. Bugs that no 
 with the reason and the test that catches them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple

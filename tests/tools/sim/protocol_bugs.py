@@ -3,8 +3,6 @@
 Each is a context manager that breaks exactly one rule. None specifies which invariant must catch it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

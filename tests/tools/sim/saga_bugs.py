@@ -1,7 +1,5 @@
 """Injected bugs in sagas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcoord.core.participant import BranchState

@@ -1,7 +1,5 @@
 """Contexts for the seed runner's tests: an injected bug, and simulations that hang, die or raise."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

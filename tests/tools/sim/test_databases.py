@@ -1,7 +1,5 @@
 """The simulated databases reproduce the real servers' quirks, and their commits are checked against the ledger."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

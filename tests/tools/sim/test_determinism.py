@@ -1,7 +1,5 @@
 """A seed produces the same simulation in any process and under any hash seed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

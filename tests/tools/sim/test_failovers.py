@@ -1,7 +1,5 @@
 """Clients that keep losing nodes get correct responses in time, and each injected bug is found."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

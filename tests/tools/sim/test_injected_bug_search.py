@@ -4,8 +4,6 @@ These hunts run at night. test_injected_bugs.py has a quicker search for each in
 tests.tools.sim.bug_table`` prints how many seeds each bug takes.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.consensus.proposals import Proposals

@@ -1,7 +1,5 @@
 """The invariants detect real violations and accept legitimate participant behaviour."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The handoff of outcomes to resolvers in the simulator."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Submits commit and are completed while disks stay slow and networks stay partial."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulator's membership faults have their intended effect."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

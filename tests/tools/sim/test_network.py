@@ -1,7 +1,5 @@
 """A clogged link delivers nothing until every ``clog`` has been undone."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

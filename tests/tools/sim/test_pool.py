@@ -1,7 +1,5 @@
 """Interrupting the seed pool while its workers start."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 A seed's run changes with the code, so it may no longer reach its bug. Each bug therefore also has a dedicated test.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcoord.tools.sim import Settings, Simulation

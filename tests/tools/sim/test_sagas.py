@@ -1,7 +1,5 @@
 """Sagas keep their invariants in the simulator, and each injected bug is found."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """The seed runner returns exactly one result per seed, however the seed's run ends."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """Cross-database snapshots never show half a transaction in the simulator, and each injected bug is found."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any

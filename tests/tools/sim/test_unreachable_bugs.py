@@ -1,7 +1,5 @@
 """Each injected bug that no simulation can reach has a dedicated test, which must fail when the bug is active."""
 
-from __future__ import annotations
-
 import importlib
 
 import pytest

@@ -8,8 +8,6 @@
 The store and the jobs share one certificate, and accept no other.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -5,8 +5,6 @@ record is `pending` in a new installation, and never leaves the state `closed`. 
 runs once the pods exist: it closes a pending record, and then creates the ledger.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Checks that a resolver will finish a service's branches. Otherwise they would keep their locks indefinitely."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Sequence

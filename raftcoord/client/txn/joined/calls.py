@@ -11,8 +11,6 @@ no receipt, unconfirmed   abort without a retry, because a view may have committ
 Whether a failure is temporary is a separate fact, which the abort's cause carries. It chooses between 503 and 409.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

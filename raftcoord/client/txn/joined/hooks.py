@@ -1,7 +1,5 @@
 """Runs a request's hooks once every branch has committed or its work is rolled back. Hooks are not persisted."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import math

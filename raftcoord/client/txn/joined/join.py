@@ -1,7 +1,5 @@
 """Verifies the ticket of a request to a joined service, and builds its receipt."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A ticket's age on arrival includes the difference between two clocks. The smalle
 A wrong estimate never refuses a request, because a late request only has to look up its transaction.
 """
 
-from __future__ import annotations
-
 import math
 from typing import ClassVar, Final
 

@@ -11,8 +11,6 @@ A lock belongs to a joined transaction if it is held when the transaction begins
 variables separate the locks of concurrent requests.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Passes a ticket to the application's HTTP client, and interprets that client's responses and errors."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import ssl

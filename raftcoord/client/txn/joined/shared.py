@@ -1,7 +1,5 @@
 """The state shared by a client's joined calls and requests, created on first use."""
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``manage.py flush``, which also deletes keys and tasks, because they refer to the deleted rows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``manage.py raftcoord``: the command line, with the cluster and the databases of the project."""
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser
 from importlib.metadata import entry_points

@@ -1,7 +1,5 @@
 """Client faults: a client killed mid-transaction, a greedy client, and paused or killed lock holders."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Iterator, Sequence
@@ -84,9 +82,9 @@ async def _submit_until_killed(job: BusyClientArgs) -> None:
                 journal.write(Begun(txid, order))
                 try:
                     await client.submit(order.payloads(), txid=txid, timeout=_SUBMIT_TIMEOUT_S)
-                except (Unavailable, Overloaded):
+                except Unavailable, Overloaded:
                     await asyncio.sleep(_RETRY_DELAY_S)
-                except (Aborted, InDoubt):
+                except Aborted, InDoubt:
                     pass
 
         for _ in range(job.in_flight):

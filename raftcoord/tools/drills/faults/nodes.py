@@ -1,7 +1,5 @@
 """Faults that kill, pause, restart, wipe or remove nodes and participants."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final, Literal
 

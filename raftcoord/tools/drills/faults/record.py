@@ -1,7 +1,5 @@
 """Types that define a fault and its inject and heal steps."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
@@ -41,7 +39,7 @@ class FaultStep(NamedTuple):
     deposed: Leader | None = None
 
 
-FaultSteps = AsyncGenerator[FaultStep, None]
+FaultSteps = AsyncGenerator[FaultStep]
 FaultAction = Callable[["DrillCluster"], FaultSteps]
 """An async generator function that injects a fault and yields, then heals the fault and yields again.
 

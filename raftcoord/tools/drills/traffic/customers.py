@@ -1,7 +1,5 @@
 """Customers who order at a fixed rate, whether or not earlier orders have finished. They do not retry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

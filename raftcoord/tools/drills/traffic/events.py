@@ -1,7 +1,5 @@
 """The table of everyday events. Each is a fault that yields when it has begun and when it is over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

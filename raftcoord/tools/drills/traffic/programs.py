@@ -1,7 +1,5 @@
 """The processes of the drill's shop: gunicorn, ``migrate`` and the participant. They use only the public API."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs the events one at a time, judges the responses during each, and audits the books."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

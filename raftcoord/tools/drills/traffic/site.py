@@ -4,8 +4,6 @@ Only the services run resolvers, as in a site without a separate worker. nginx l
 so the drill can take an instance out of rotation without a reload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

@@ -1,7 +1,5 @@
 """The views of the drill's three Django services. Like an application, they use only raftcoord's public API."""
 
-from __future__ import annotations
-
 import time
 
 import requests

@@ -15,8 +15,6 @@ missing one, not only the coordinator. The number of messages grows with the squ
 site can never forget a transaction, because another site may ask for its vote at any time.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.tools.lab.machine import (

@@ -21,8 +21,6 @@ Not guaranteed: progress without a majority of the acceptors, or while several o
 new ballots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 

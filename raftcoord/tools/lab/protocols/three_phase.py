@@ -16,8 +16,6 @@ Not guaranteed: anything in a network that can be split or slow. Each side then 
 side with a participant in "precommitted" commits, and the other one aborts.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.tools.lab.machine import (

@@ -16,8 +16,6 @@ Not guaranteed: the same outcome for all. A confirmation that arrives after a re
 confirm, while others have confirmed. Longer reservations make that rarer, and hold up others for longer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.tools.lab.machine import (

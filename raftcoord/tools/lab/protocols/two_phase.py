@@ -18,8 +18,6 @@ If the coordinator is lost, it waits indefinitely. It could also ask the other p
 none of them knows the outcome, as is usual right after the votes, so this version omits it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcoord.tools.lab.machine import (
