@@ -1,12 +1,12 @@
 """raftcoord participant prepared: lists a participant's prepared branches with their payloads."""
 
-import json
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from raftcoord_cli.doctor import parse_participant_sources
 from raftcoord_cli.options import Output, connect_async, format_count, with_cluster
+from raftcoord_cli.payloads import format_json
 from raftcoord_cli.reports import sanitize_line
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ _UNREADABLE_STORES: Final = {
 
 
 @click.command()
-@click.argument("store", metavar="NAME=URL")
+@click.argument("store", metavar="NAME[=URL]")
 @click.option("--txid", help="Show only the branch of this transaction.")
 @click.option(
     "--limit",
@@ -37,10 +37,13 @@ _UNREADABLE_STORES: Final = {
 def prepared(store: str, txid: str | None, limit: int, config: Config | None, output: Output) -> None:
     """List a participant's prepared branches, with their outcomes and payloads.
 
-    NAME is the name that `raftcoord participant ls` shows. URL is that of the participant's SQL database, or the file
-    of `participant run`. Redis, MongoDB and HTTP services cannot be read. The command changes nothing, and imports
-    none of your code. If the nodes are down, NAME is the name in the participant's constructor, and the outcomes are
-    unknown.
+    NAME is the name that `raftcoord participant ls` shows. The command asks a running instance, and changes nothing.
+    With TLS, it needs an operator's certificate. For an HTTP service or a custom participant, only the instance that
+    voted has the payload, until it restarts.
+
+    If the participant is down, add the URL of its SQL database, or the file of `participant run`. That form imports
+    none of your code. If the nodes are down too, NAME is the name in the participant's constructor, and the outcomes
+    are unknown.
 
     Each line has a txid, an age, the transaction's outcome, and the payload and result as JSON. The age can be up to a
     minute too high. The payload is shown as the caller sent it. Bytes are shown as hex digits, and NaN and infinity as
@@ -50,16 +53,24 @@ def prepared(store: str, txid: str | None, limit: int, config: Config | None, ou
     stores no payloads or times, so its lines show the locked accounts, their amounts after a commit, and the txid's
     age.
 
-    Exit code 0: the store was read; 2: wrong name or store; 5: the database cannot be reached.
+    Exit code 0: the store was read; 2: wrong name or store; 5: no instance responds, or the store cannot
+    be reached.
     """
     import asyncio
 
+    from raftcoord.admin.instance_reader import MISSING_PAYLOAD_NOTE
     from raftcoord.types import TxId
 
-    name, source = _parse_store(store)
     only = None if txid is None else TxId.parse(txid)
-    page, outcomes, problem = asyncio.run(_read(name, source, limit, only, config))
+    if not any(each in store for each in "=:/@"):  # anything else may be a URL, which errors must not show
+        name = store
+        page, outcomes, problem = asyncio.run(_ask_instance(name, limit, only, config))
+    else:
+        name, source = _parse_store(store)
+        page, outcomes, problem = asyncio.run(_read(name, source, limit, only, config))
     notes = [f"Some outcomes are unknown: {problem}"] if problem and page.rows else []
+    if not all(row.is_known for row in page.rows):
+        notes.append(MISSING_PAYLOAD_NOTE)
     if page.clusters > 1:
         notes.append(f"No node responded, so the list covers all {page.clusters} clusters that {name} serves.")
     if output.as_json:
@@ -93,6 +104,26 @@ def _parse_store(given: str) -> tuple[str, ParticipantSource]:
     except click.BadParameter as error:
         raise click.BadParameter(error.message, context, parameter) from None
     return name, source
+
+
+async def _ask_instance(
+    name: str, limit: int, txid: TxId | None, config: Config | None
+) -> tuple[PreparedPage, list[BranchOutcome], str]:
+    """Like ``_read``, but through a running instance of the participant."""
+    from raftcoord.admin.prepared import OutcomeReader, fetch_prepared, fetch_registration
+    from raftcoord.errors import Unavailable
+
+    advice = f"To read the participant's store directly, run: raftcoord participant prepared {name}=URL"
+    if config is None:
+        raise Unavailable(f"no node could be asked. {advice}")
+    async with connect_async(config, "participant") as client:
+        try:
+            page = await fetch_prepared(client, name, limit, txid)
+            registration = await fetch_registration(client)
+        except Unavailable as error:
+            raise Unavailable(f"{error}. `raftcoord participant ls` shows the names. {advice}") from None
+        reader = OutcomeReader(client, registration.list_aliases(name))
+        return page, await reader.read_all([row.txid for row in page.rows]), reader.problem
 
 
 async def _read(
@@ -129,6 +160,7 @@ def _branch_to_json(row: PreparedRow, outcome: BranchOutcome) -> dict[str, Any]:
         "outcome": None if outcome.state is None else outcome.state.name,
         "reason": outcome.reason,
         "committed_without_branch": outcome.committed_without_branch,
+        "is_payload_known": row.is_known,
         "payload": row.payload,
         "result": row.result,
     }
@@ -141,13 +173,7 @@ def _format_branch(row: PreparedRow, outcome: BranchOutcome) -> str:
     state = "unknown" if outcome.state is None else outcome.state.name
     if outcome.committed_without_branch:
         state += " without this branch, which must be cancelled"
-    values = f"payload {_format_json(row.payload)}  result {_format_json(row.result)}"
+    values = "payload unknown"
+    if row.is_known:
+        values = f"payload {format_json(row.payload)}  result {format_json(row.result)}"
     return f"{row.txid}  {format_duration(row.age_ms):>6}  {state:<9}  {values}"
-
-
-def _format_json(value: Any) -> str:
-    """Return JSON in which letters of any script are readable, and characters that control a terminal are escaped."""
-    text = json.dumps(value, ensure_ascii=False)
-    if text.isprintable():
-        return text
-    return "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)

@@ -15,12 +15,13 @@ import msgpack
 from raftcoord._internal.env import wall_ms
 from raftcoord.admin.doctor.branch_readers import AccountsReader, Unreadable
 from raftcoord.admin.doctor.participant_reader import ParticipantReader, ParticipantSource
+from raftcoord.admin.instance_reader import InstanceReader
 from raftcoord.admin.stored_values import plain_as_json
 from raftcoord.api.answers import Row
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, Overloaded, Unavailable
-from raftcoord.participants.stored import StoredBranch
+from raftcoord.participants.stored import decode_for_operator
 from raftcoord.types import State, TxId
 
 _TIMEOUT_S: Final = 3.0
@@ -47,6 +48,7 @@ class PreparedRow(NamedTuple):
     age_ms: int
     payload: Any
     result: Any
+    is_known: bool = True
 
 
 class PreparedPage(NamedTuple):
@@ -73,6 +75,15 @@ async def fetch_registration(client: AsyncClient) -> Registration:
     cluster = await client.cluster_id(timeout=_TIMEOUT_S)
     rows = await client.admin.participants(timeout=_TIMEOUT_S)
     return Registration(cluster, {row.name: row.identity for row in rows})
+
+
+async def fetch_prepared(client: AsyncClient, name: str, limit: int, txid: TxId | None) -> PreparedPage:
+    """Like ``read_prepared``, but ask a running instance. Raises Unavailable if none responds."""
+    reader = InstanceReader(client, name)
+    txids, left_out = await reader.list_txids(limit) if txid is None else ([txid], 0)
+    now_ms = wall_ms()
+    rows = [PreparedRow(each, max(0, now_ms - each.ms), *found) for each, found in (await reader.read(txids)).items()]
+    return PreparedPage(rows, left_out, 1)
 
 
 def read_prepared(
@@ -185,12 +196,9 @@ class _FileReader(AccountsReader):
 
 
 def _decode_branch(text: str) -> tuple[Any, Any]:
-    """Return the payload and the result. A damaged row must not hide the other branches."""
-    try:
-        stored = StoredBranch.parse(text)
-        return plain_as_json(stored.sent_payload()), plain_as_json(stored.plain_result())
-    except _DECODE_ERRORS:
-        return {"unreadable": text}, None
+    """Return the payload and the result."""
+    branch = decode_for_operator(text)
+    return plain_as_json(branch["payload"]), plain_as_json(branch["result"])
 
 
 def _decode_effect(record: bytes) -> Any:

@@ -91,7 +91,8 @@ _RECOVERED_ADVICE: Final = (
     "Run the audit with every participant. If it does not list the transaction, use `raftcoord txn why`. To audit:",
     "raftcoord doctor --audit {sources}",
 )
-_PAYLOADS_HINT: Final = "If it uses a SQL database, `raftcoord participant prepared {branch}=URL` lists the payloads"
+_PAYLOADS_HINT: Final = "`raftcoord participant prepared {branch}` lists the payloads"
+_STORED_PAYLOADS_HINT: Final = "`raftcoord participant prepared {branch}=URL` reads the payloads from its store"
 _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
     (WorkKind.BRANCHES, True): (
         "The participant keeps trying.",
@@ -100,7 +101,7 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
     ),
     (WorkKind.BRANCHES, False): (
         "The participant is down or does not respond.",
-        f"{_PAYLOADS_HINT}. Start the participant again, and then check:",
+        f"{_STORED_PAYLOADS_HINT}. Start the participant again, and then check:",
         "raftcoord txn why {txid}",
     ),
     (WorkKind.UNDOS, True): _FAILING_JOB_ADVICE,

@@ -79,6 +79,10 @@ class PreparedBranch(NamedTuple):
     keys: tuple[str, ...]
     writes: dict[str, int | None]
 
+    def describe(self) -> dict[str, object]:
+        """Return the branch's effect for an operator. The payload itself is not stored."""
+        return {"locked": list(self.keys), "amounts_after_commit": dict(self.writes)}
+
 
 @dataclass(slots=True)
 class Changes:

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -68,6 +68,8 @@ class SqliteParticipant(SeveralClusters):
         CorruptionError: The file is damaged.
         StorageError: A disk operation failed.
     """
+
+    _can_return_payloads = True
 
     def __init__(
         self,
@@ -261,7 +263,14 @@ class SqliteParticipant(SeveralClusters):
         """Return the txids of all prepared branches."""
         if self._suffix in self._sweeps:
             self._sweeps[self._suffix] += 1
+        return self._list_for_operator()
+
+    def _list_for_operator(self) -> Collection[TxId]:
         return tuple(TxId(key[:16]) for key in self._prepared if key[16:] == self._suffix)
+
+    def _read_for_operator(self, txid: TxId) -> dict[str, Any] | None:
+        branch = self._prepared.get(self._branch_key(txid))
+        return None if branch is None else {"payload": branch.describe(), "result": None}
 
     def _get_history(self) -> StoreHistory:
         return self._histories[self._suffix]

@@ -15,7 +15,7 @@ import abc
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from raftcoord._internal.env import wall_ms
 from raftcoord.core.participant import COPY_ADVICE
@@ -87,6 +87,7 @@ class ClusterPart(Participant):
 
     def __init__(self, whole: SeveralClusters, name: str, is_first: bool, owners: dict[int, ClusterPart]) -> None:
         self._whole = whole
+        self._can_return_payloads = whole._can_return_payloads
         self._name = name
         self._is_first = is_first
         self._owners = owners
@@ -196,6 +197,14 @@ class ClusterPart(Participant):
     def _verify_history(self) -> None:
         with self._whole.using(self._require_part()) as whole:
             whole._verify_history()
+
+    def _list_for_operator(self) -> Collection[TxId]:
+        with self._whole.using(self._require_part()) as whole:
+            return whole._list_for_operator()
+
+    def _read_for_operator(self, txid: TxId) -> dict[str, Any] | None:
+        with self._whole.using(self._require_part()) as whole:
+            return whole._read_for_operator(txid)
 
     def _has_more_to_prune(self) -> bool:
         if self._part is None:

@@ -44,7 +44,7 @@ import inspect
 import logging
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
@@ -148,6 +148,9 @@ class Participant(abc.ABC):
     _reconnects = False
     """Whether the participant is known to reconnect after an outage. ``serve`` recreates any other."""
 
+    _can_return_payloads = False
+    """Whether the participant implements ``_read_for_operator``."""
+
     def identity(self) -> str:
         """Return the identity of the stored state as 32 hexadecimal digits (obligation 10).
 
@@ -246,6 +249,15 @@ class Participant(abc.ABC):
         This is the result of the last check. Any thread can call it, and it must not block.
         """
         return ""
+
+    def _list_for_operator(self) -> Collection[TxId]:
+        """Like ``prepared``, but without the effects of a sweep."""
+        txids: Collection[TxId] = call_in_new_loop(self.prepared)
+        return txids
+
+    def _read_for_operator(self, txid: TxId) -> dict[str, Any] | None:
+        """Return a prepared branch's ``payload`` and ``result`` as plain values, or None if it is not prepared."""
+        return None
 
     def _has_more_to_prune(self) -> bool:
         """Return whether the last call of ``prepared`` has left expired branches, and should be repeated soon."""

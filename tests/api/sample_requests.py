@@ -69,6 +69,8 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     "raise_version": ((), []),
     "participants": (("bank-a",), ["bank-a"]),
     "replace_participant": (("bank-a", None, "ann"), ["bank-a", None, "ann"]),
+    "list_prepared": (("a",), ["a"]),
+    "read_prepared": (("a", [TXID]), ["a", [TXID]]),
     "forget_participant": (("bank-a", "ann"), ["bank-a", "ann"]),
     "lock": (
         ("a1" * 16, 1, ["b", "a"], False, "worker", 7, 1000, 5000),

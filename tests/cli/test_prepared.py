@@ -218,7 +218,7 @@ def test_advice_of_why_and_status_shows_the_order(tmp_path: Path, monkeypatch: p
             work = OverdueWork(WorkKind.BRANCHES, "", 1, 60_000, is_served, txid=str(txid))
             texts.append(make_work_problem("renamed", work).text)
         for text in texts:
-            (arguments,) = re.findall(r"raftcoord participant prepared ([^`.]*)", text)
+            (arguments,) = re.findall(r"raftcoord participant prepared ([^`.]*)", " ".join(text.split()))
             line = run(*(word.replace("URL", site.url) for word in arguments.split())).stdout
             assert line.startswith(str(txid))
             assert "COMMITTED  payload 10 " in line
