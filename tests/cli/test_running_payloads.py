@@ -18,6 +18,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.testing.one_node import OneNodeCluster
 from raftcoord_cli.main import main
 from tests.admin.doctor.wallets import new_database
+from tests.participants.shop_service import ShopService
 from tests.support.until import until
 
 ORDER = {"id": "order-4711", "note": "süß\x1b[2J", "card": b"\x01\xff"}
@@ -196,3 +197,16 @@ def test_hung_function_is_reported_with_the_other_form(cluster: OneNodeCluster, 
         assert read("participant", "prepared", f"shop={url}")["branches"][0]["payload"] == SHOWN
     finally:
         may_end.set()
+
+
+def test_http_service_has_its_payload_in_the_instance_that_voted(cluster: OneNodeCluster, tmp_path: Path) -> None:
+    service = ShopService(tmp_path / "stock.db")
+    try:
+        cluster.serve(service.url, "stock")
+        with cluster.client().transaction() as tx:
+            tx.call("stock", {"name": "tea", "amount": 1})
+            (branch,) = read("participant", "prepared", "stock")["branches"]
+            assert (branch["txid"], branch["payload"]) == (str(tx.txid), {"name": "tea", "amount": 1})
+        until(lambda: not read("participant", "prepared", "stock")["branches"])
+    finally:
+        service.stop()
