@@ -5,6 +5,8 @@ begun. In 3.12 and 3.13 it can run outside the block when a loop inside it start
 as that of Ctrl-C does, the lock is never released, and every other thread of the program waits for it.
 """
 
+from __future__ import annotations
+
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -8,6 +8,8 @@ A caller subscribes with ``{"roster": true}`` in its hello.
 A roster only adds addresses to try. The node at such an address passes the same checks as a configured one.
 """
 
+from __future__ import annotations
+
 import threading
 from collections.abc import Collection, Iterable
 from contextlib import suppress

@@ -7,6 +7,8 @@ Keys are assigned by rendezvous hashing on the cluster name. The assignment is t
 configuration files, and a new cluster takes over only its own share of the keys.
 """
 
+from __future__ import annotations
+
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack, ExitStack

@@ -1,5 +1,7 @@
 """Creates a Client or an AsyncClient from the environment, a file, addresses or a local directory."""
 
+from __future__ import annotations
+
 import asyncio
 import os
 import weakref

@@ -4,6 +4,8 @@ A node processes no message from a peer until both have stored each other's iden
 the connection.
 """
 
+from __future__ import annotations
+
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

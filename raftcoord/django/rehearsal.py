@@ -5,6 +5,8 @@ No worker retries an undo that fails, and earlier steps wait for it only with ``
 A task becomes an ``on_commit`` hook, so ``captureOnCommitCallbacks`` can run it. Keys last until the end of the test.
 """
 
+from __future__ import annotations
+
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping

@@ -1,5 +1,7 @@
 """A test cluster and participant stubs for testing a Django project."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any

@@ -1,5 +1,7 @@
 """The Transaction subclass that keeps steps and participant calls consistent with Django's savepoints."""
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager

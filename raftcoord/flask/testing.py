@@ -1,5 +1,7 @@
 """A test cluster for a Flask application."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

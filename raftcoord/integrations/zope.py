@@ -25,6 +25,8 @@ program is killed between the decision and their tpc_finish, their work is lost.
 have aborted, while the branches may be committed.
 """
 
+from __future__ import annotations
+
 import contextlib
 import sys
 from collections.abc import Callable

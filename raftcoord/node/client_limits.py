@@ -18,6 +18,8 @@ connection is switched back to the plain handlers until the next measurement.
 Idle clients must cost nothing, so a measurement visits only the connections that have had a request since the last one.
 """
 
+from __future__ import annotations
+
 import asyncio
 import math
 from collections.abc import Callable, Mapping

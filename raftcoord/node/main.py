@@ -5,6 +5,8 @@ it prints one sentence to stderr, not a traceback, and exits with 2 (a mistake i
 or 1. If it meets an error that it cannot handle safely, it ends at once (``_halt``).
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import ctypes

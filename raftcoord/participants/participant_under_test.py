@@ -4,6 +4,8 @@ A crash drops the participant without calling ``close``. For a real one, ``run_a
 which then kills itself with SIGKILL.
 """
 
+from __future__ import annotations
+
 import gc
 import importlib
 import os

@@ -1,5 +1,7 @@
 """Issues the certificates that a cluster needs on this machine, and enables TLS in its cluster.yaml."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

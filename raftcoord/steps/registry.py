@@ -1,5 +1,7 @@
 """Finds the function that a job was scheduled with, or the reason why this process cannot run the job."""
 
+from __future__ import annotations
+
 import gc
 import sys
 import weakref

@@ -3,6 +3,8 @@
 A migration leaves their ``source``, ``undo_ms`` and ``origin`` NULL.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING, Final
 
 from raftcoord.steps.states import PENDING, Job

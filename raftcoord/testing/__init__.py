@@ -4,6 +4,8 @@ The cluster runs a real node, and clients connect to it over TCP. ``raftcoord.te
 for it.
 """
 
+from __future__ import annotations
+
 import atexit
 import shutil
 from collections.abc import Iterator, Mapping

@@ -3,6 +3,8 @@
 The cluster code is imported on first use, so the plugin does not slow down unrelated tests.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING

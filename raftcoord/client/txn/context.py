@@ -1,5 +1,7 @@
 """The base class of Transaction and AsyncTransaction."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -3,6 +3,8 @@
 These packages use no private name of the client, and a test enforces that. If one of them needs more, add it here.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 

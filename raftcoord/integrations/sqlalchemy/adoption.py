@@ -1,5 +1,7 @@
 """Turns one of the application's sessions into raftcoord's Session, and back, by changing the class of that object."""
 
+from __future__ import annotations
+
 from collections.abc import Awaitable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, overload

@@ -1,5 +1,7 @@
 """Tasks in SQLAlchemy's own sessions. See _frameworks/tasks.py."""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping

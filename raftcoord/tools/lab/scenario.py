@@ -6,6 +6,8 @@ the replicated protocols have. A fault of a site that a protocol does not have i
 fewer faults.
 """
 
+from __future__ import annotations
+
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence

@@ -1,5 +1,7 @@
 """Types that describe faults and fault kinds. faults.py defines the kinds, one function each."""
 
+from __future__ import annotations
+
 import math
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -8,6 +8,8 @@ LockPrograms checks every acquisition against all holders, including the kept on
 compete for one lock, and must all get it.
 """
 
+from __future__ import annotations
+
 import asyncio
 import math
 import random

@@ -11,6 +11,8 @@ is due. The objects of a dead process are kept until the end, because closing it
 ``finally`` blocks.
 """
 
+from __future__ import annotations
+
 import asyncio
 import heapq
 import random

@@ -8,6 +8,8 @@ A machine has the name of its process and outlives it. After the death of a proc
 at once. After a power cut, it does so when it is back.
 """
 
+from __future__ import annotations
+
 import asyncio
 import errno
 import os

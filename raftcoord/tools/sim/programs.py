@@ -4,6 +4,8 @@ The programs also call participants. Their sessions, and the resolvers' sessions
 session.py. A program can be killed or suspended at a crash point before and after each statement.
 """
 
+from __future__ import annotations
+
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence

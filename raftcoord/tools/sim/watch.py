@@ -7,6 +7,8 @@
     any           before-send-KIND, after-send-KIND (network.py; KIND is peer, participant or reply)
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final

@@ -1,5 +1,7 @@
 """Client faults: a client killed mid-transaction, a greedy client, and paused or killed lock holders."""
 
+from __future__ import annotations
+
 import asyncio
 import sqlite3
 from collections.abc import Iterator, Sequence

@@ -1,5 +1,7 @@
 """A fault that damages the ledger of a running leader, just before it must copy that ledger to a follower."""
 
+from __future__ import annotations
+
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 

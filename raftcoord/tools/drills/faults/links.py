@@ -4,6 +4,8 @@ The partition faults check that the minority acknowledges no decision and that t
 must leave the minority. Links are healed even if a fault raises.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence

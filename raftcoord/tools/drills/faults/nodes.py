@@ -1,5 +1,7 @@
 """Faults that kill, pause, restart, wipe or remove nodes and participants."""
 
+from __future__ import annotations
+
 import asyncio
 from typing import TYPE_CHECKING, Final, Literal
 

@@ -4,6 +4,8 @@ The node must stop or refuse to start with an explanatory message, rather than r
 acknowledged. A corrupted node is then replaced, as an operator would do.
 """
 
+from __future__ import annotations
+
 import random
 import resource
 from collections.abc import Callable
