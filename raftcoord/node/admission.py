@@ -15,6 +15,7 @@ When a binding is replaced, each node closes the sessions of the old state as so
 """
 
 import logging
+from collections.abc import Collection
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, Final
@@ -23,11 +24,13 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.api.answers import ParticipantRow
 from raftcoord.api.fields import validate_identity
+from raftcoord.api.times import format_duration
 from raftcoord.core.outcome_queries import Propose, Query, read_barrier
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
+from raftcoord.node.member_votes import VotesByNode
 from raftcoord.node.replication import ReplicatedLedger, try_propose
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.timers import TimerQueue
@@ -172,7 +175,7 @@ class Admission:
         refused = [identity for identity in self._refused.get(name, ()) if identity != binding.identity]
         return ParticipantRow(*binding, len(self._sessions.live_sessions(name)), refused)
 
-    def replace(self, name: str, new_identity: str | None, who: str) -> Query[dict[str, Any]]:
+    def replace(self, name: str, new_identity: str | None, who: str, votes: VotesByNode) -> Query[dict[str, Any]]:
         """Bind ``name`` to ``new_identity``, and return the binding.
 
         If ``new_identity`` is None, it defaults to the identity that this node refused when it tried to connect as
@@ -186,16 +189,26 @@ class Admission:
         if identity == binding.identity:
             return binding._asdict()
         self._check_disconnected(binding)
+        _check_no_vote(name, votes, "If its state is lost, that transaction must not commit")
         return (yield from self._rebind(Bind(name, identity, binding.identity, who, self._env.wall_ms())))
 
-    def forget(self, name: str, who: str) -> Query[dict[str, Any]]:
+    def forget(self, name: str, who: str, votes: VotesByNode, unasked: Collection[str]) -> Query[dict[str, Any]]:
         """Remove the binding of ``name``, so that it is bound to the next identity that connects.
 
-        Raises LocalProtocolError if the name is not bound or its participant is connected to this node, and NotKnown
-        if no majority confirms the change in time.
+        Raises LocalProtocolError if the name is not bound, or if its participant is connected to this node or has
+        voted in an undecided transaction. It is also raised while one of the ``unasked`` members may have such a vote.
+        Raises NotKnown if no majority confirms the change in time.
         """
         binding = yield from self._read_binding(name)
         self._check_disconnected(binding)
+        _check_no_vote(name, votes, "Keep its name and its data until that transaction has finished")
+        if unasked and (left_ms := self._sessions.measure_vote_lifetime_ms(name)):
+            raise LocalProtocolError(
+                f"nothing was changed: participant {name!r} may have voted in an undecided transaction at "
+                f"{', '.join(unasked)}, which could not be asked. Keep its name and its data. Try again when every "
+                f"node runs this release and responds (raftcoord status), or in {format_duration(left_ms)}, when such "
+                "a transaction has timed out"
+            )
         return (yield from self._rebind(Bind(name, "", binding.identity, who, self._env.wall_ms())))
 
     def _read_binding(self, name: str) -> Query[Binding]:
@@ -245,6 +258,16 @@ class Admission:
             raise LocalProtocolError(f"nothing was changed: participant {name!r} is already {_describe_binding(now)}")
         log.warning("participant %s: %s replaced the state %s", name, command.who, command.before[:8])
         return now._asdict()
+
+
+def _check_no_vote(name: str, votes: VotesByNode, advice: str) -> None:
+    for node, txids in votes.items():
+        if name in txids:
+            raise LocalProtocolError(
+                f"nothing was changed: participant {name!r} has voted in the undecided transaction {txids[name]} at "
+                f"{node}. {advice}. `raftcoord txn ls --state undecided` lists such transactions, and `raftcoord txn "
+                f"resolve {txids[name]}` aborts this one"
+            )
 
 
 def _describe_binding(binding: Binding) -> str:

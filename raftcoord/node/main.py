@@ -16,6 +16,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Self
 
 from raftcoord._internal import logs, loops, permissions, signals
@@ -24,6 +25,7 @@ from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.limits import NodeBounds
+from raftcoord.node.member_votes import fetch_member_votes
 from raftcoord.node.node import Node
 from raftcoord.node.preflight import check_machine
 from raftcoord.node.trust import Authenticator
@@ -337,7 +339,18 @@ async def _serve(
         _check_ledger_identity(config, name, consensus)
     consensus.on_members_change.append(lambda: _save_members(config, consensus))
     past = TraceStore(db.directory, config.past_mib << 20, env.wall_ms()) if config.past_mib else None
-    node = Node(config, name, consensus, db, env, on_halt=halt, bounds=overrides.bounds, trust=trust, past=past)
+    node = Node(
+        config,
+        name,
+        consensus,
+        db,
+        env,
+        on_halt=halt,
+        bounds=overrides.bounds,
+        trust=trust,
+        past=past,
+        fetch_votes=partial(fetch_member_votes, config, keyring),
+    )
 
     def recheck_credentials() -> None:
         node.recheck_credentials()

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from raftcoord.api.answers import (
 )
 from raftcoord.api.operations import ListAuditLogRequest
 from raftcoord.core import outcome_queries, repairs
+from raftcoord.core.outcome_queries import Query
 from raftcoord.core.releases import raise_version
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.members import Members
@@ -27,6 +29,7 @@ from raftcoord.node.admission import Admission
 from raftcoord.node.audit_log import format_invitation_entry
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers, build_members_status, map_result
+from raftcoord.node.member_votes import FetchVotes, VotesByNode
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import Sessions
 from raftcoord.types import NodeName
@@ -44,6 +47,7 @@ class OperatorHandlers:
         env: Env,
         bounds: NodeBounds,
         node: str,
+        fetch_votes: FetchVotes | None,
     ) -> None:
         self._replica = replica
         self._run_query = handlers.run_query
@@ -53,6 +57,9 @@ class OperatorHandlers:
         self._env = env
         self._bounds: Final = bounds
         self._node = node
+        self._undecided = handlers.undecided
+        self._fetch_votes = fetch_votes
+        self._fetches: set[asyncio.Future[VotesByNode]] = set()
 
     # -- damage and lost outcomes -----------------------------------------------------------------------------------
 
@@ -151,12 +158,43 @@ class OperatorHandlers:
     def replace_participant(
         self, request: operations.ReplaceParticipantRequest, caller: Caller, answer: OnAnswer
     ) -> None:
-        self._run_query(self._admission.replace(request.name, request.identity, request.who), answer)
+        # A node that is down must not delay this repair. Its host may have been lost together with the participant.
+        self._run_with_votes(
+            lambda votes, _: self._admission.replace(request.name, request.identity, request.who, votes), answer
+        )
 
     def forget_participant(
         self, request: operations.ForgetParticipantRequest, caller: Caller, answer: OnAnswer
     ) -> None:
-        self._run_query(self._admission.forget(request.name, request.who), answer)
+        self._run_with_votes(partial(self._admission.forget, request.name, request.who), answer)
+
+    def _run_with_votes(self, make_query: Callable[[VotesByNode, list[str]], Query[Any]], answer: OnAnswer) -> None:
+        """Run a query that takes the nodes' undecided votes, and the members that could not be asked for them."""
+        members = self._replica.members
+        others = [] if members is None else [name for name in members.names if name != self._node]
+
+        def run(fetched: VotesByNode, unasked: list[str]) -> None:
+            self._run_query(make_query({**fetched, self._node: self._undecided.find_votes()}, unasked), answer)
+
+        def on_fetched(fetch: asyncio.Future[VotesByNode]) -> None:
+            self._fetches.remove(fetch)
+            if fetch.cancelled():  # the process is exiting
+                return
+            if error := fetch.exception():
+                answer(error)
+                return
+            fetched = fetch.result()
+            run(
+                {name: fetched[name] for name in others if name in fetched},
+                [name for name in others if name not in fetched],
+            )
+
+        if self._fetch_votes is None or not others:
+            run({}, [])
+            return
+        fetch = asyncio.ensure_future(self._fetch_votes())
+        self._fetches.add(fetch)
+        fetch.add_done_callback(on_fetched)
 
 
 def change_members(

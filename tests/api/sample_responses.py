@@ -47,6 +47,7 @@ _NODE = {
     "participants": [],
     "absent": [],
     "absent_with_commits": [],
+    "undecided_votes": {},
     "connections": {"open": 1, "open_max": 100, "instances": 0, "instances_max": 50, "max_connections": 100},
     "resources": ["a"],
     "reports": [{"branch": "a", "reporter": "a1" * 16, "ago_ms": 1, "overdue": [_OVERDUE_WORK]}],

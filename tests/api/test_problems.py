@@ -3,6 +3,7 @@
 from typing import Any
 
 from raftcoord import Unavailable, limits
+from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.problems import Problem, ProblemKind, ReportRequest, find_problems
 from tests.support.statuses import IDLE_NODE
 
@@ -77,3 +78,39 @@ def test_participant_database_outage_is_reported() -> None:
     problem = only(node(report("ledger"), report("bank", trouble="disk full", trouble_ms=2_000), participants=["bank"]))
     assert (problem.kind, problem.branches) == (ProblemKind.UNREACHABLE, ["bank"])
     assert problem.what == "The participant has had no access to the database of bank for 2 s."
+
+
+def stuck(last_error: str = "", *, leader: str | None, is_connected: bool = True) -> dict[str, Any]:
+    """Build the status of a node at which bob has an overdue branch."""
+    overdue = [OverdueWork(WorkKind.BRANCHES, "", 1, 20_000, is_connected, last_error, "ab" * 16)]
+    where = {"participants" if is_connected else "absent": ["bob"]}
+    return node(report("bob", overdue=overdue), report("ledger"), leader=leader, **where)
+
+
+def test_working_participant_is_not_blamed_without_a_leader() -> None:
+    assert only(stuck(leader="n1")).branches == ["bob"]
+    problem = only(stuck(leader=None))
+    assert (problem.kind, problem.branches) == (ProblemKind.WAITING_FOR_LEADER, [])
+    assert "bob" in problem.what
+
+
+def test_failing_or_absent_participant_is_still_reported_without_a_leader() -> None:
+    assert only(stuck("KeyError", leader=None)).kind is ProblemKind.OVERDUE_BRANCHES
+    problems = find_problems({"n1": stuck(leader=None, is_connected=False)})
+    assert [each.kind for each in problems] == [ProblemKind.NOT_CONNECTED, ProblemKind.OVERDUE_BRANCHES]
+
+
+def test_working_resolver_is_not_blamed_without_a_leader() -> None:
+    late = report("ledger", prepared=2, prepared_ms=60_000)
+    assert only(node(late, leader=None)).kind is ProblemKind.WAITING_FOR_LEADER
+    assert only(node({**late, "left": "another cluster's"}, leader=None)).kind is ProblemKind.LEFT_PREPARED
+
+
+def test_forget_is_advised_only_if_every_node_has_no_undecided_vote() -> None:
+    idle = node(resources=[], absent=["bob"])
+    assert "participant forget bob" in only(idle, idle).run
+    older = {key: value for key, value in idle.items() if key != "undecided_votes"}
+    for other in ({**idle, "undecided_votes": {"bob": "ab" * 16}}, Unavailable("timed out"), older):
+        (problem,) = find_problems({"n1": idle, "n2": other})
+        assert "forget" not in problem.text
+        assert "Keep its name and its data" in problem.todo

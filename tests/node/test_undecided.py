@@ -61,3 +61,21 @@ async def test_slow_call_stays_listed_while_many_others_commit() -> None:
         for _ in range(20):
             await client.decide(await call(client, "bob"), Verdict.COMMIT, "bob")
         assert await list_ballots(client) == [(slow, {"bob": "yes"})]
+
+
+async def test_participant_that_voted_in_a_running_submit_is_not_forgotten() -> None:
+    async with serving_one() as served:
+        client = await Caller.of(served)
+        alice = await Bank("alice", prepare=SILENCE).join(served)
+        bob = Bank("bob")
+        bob.identity = "1a" * 16
+        await bob.join(served)
+        txid = new_txid()
+        submitted = client.submit(txid, "alice", "bob", timeout_ms=90_000)
+        await bob.hears("prepare", txid)
+        bob.leave()
+        await async_until(lambda: not served.node.sessions.is_connected("bob"))
+        assert str(txid) in (await client.refused("forget_participant", "bob", "ann")).message
+        alice.speak(NO)
+        await submitted
+        assert (await client.ask("forget_participant", "bob", "ann"))["before"] == bob.identity
