@@ -83,7 +83,7 @@ def test_participant_database_outage_is_reported() -> None:
 def stuck(last_error: str = "", *, leader: str | None, is_connected: bool = True) -> dict[str, Any]:
     """Build the status of a node at which bob has an overdue branch."""
     overdue = [OverdueWork(WorkKind.BRANCHES, "", 1, 20_000, is_connected, last_error, "ab" * 16)]
-    where = {"participants" if is_connected else "absent": ["bob"]}
+    where: dict[str, Any] = {"participants" if is_connected else "absent": ["bob"]}
     return node(report("bob", overdue=overdue), report("ledger"), leader=leader, **where)
 
 

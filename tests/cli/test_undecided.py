@@ -6,14 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import AsyncClient, Client, LocalProtocolError, TxId
+from raftcoord import COMMIT, AsyncClient, Client, LocalProtocolError, TxId
 from raftcoord.api import operations
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord_cli.top_screen import TopScreen, _refresh_transactions
+from raftcoord_cli.view import ClusterView
 from tests.support.shell import Shell, Site
 from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
+
+NODES = ("n1", "n2", "n3")
 
 
 @pytest.fixture
@@ -43,12 +46,15 @@ def test_voter_of_undecided_transaction_is_kept(own_site: Site) -> None:
     shell = Shell(own_site.config)
     listing = ("txn", "ls", "--state", "undecided")
     assert "no undecided transactions at any node" in shell.run(*listing).stdout
-    relay, other = (name for name, status in client.admin.nodes().items() if status["role"] == "follower")
 
     txid = TxId.new(TxId.new().ms - 5_000)
-    client.ask_node(relay, operations.CALL, txid, "bob", {"op": "add", "key": "bob", "amount": 1}, 90_000, 5_000)
+    payload = {"op": "add", "key": "bob", "amount": 1}
+    with Client.from_config(own_site.config, prefer="any") as program:
+        program.ask(operations.CALL, txid, "bob", payload, 90_000)
+    relay = next(name for name in NODES if client.admin.node_info(name)["undecided_votes"])
+    other = next(name for name in NODES if name != relay)
     own_site.cluster.kill_participant("bob")
-    until(lambda: all(status["absent"] for status in client.admin.nodes().values()))
+    until(lambda: all(client.admin.node_info(name)["absent"] for name in NODES))
 
     (row,) = shell.json(*listing)["transactions"]
     assert (row["txid"], row["node"], row["running"]["ballots"]) == (str(txid), relay, {"bob": "yes"})
@@ -76,3 +82,21 @@ def test_voter_of_undecided_transaction_is_kept(own_site: Site) -> None:
     client.resolve(txid)
     until(lambda: not client.admin.transactions("undecided"))
     assert shell.json("participant", "forget", "bob", "--as", "ann", "-y")["identity"] == ""
+
+
+@pytest.mark.slow("starts three nodes, and waits until an open decision is late")
+def test_open_branch_is_not_blamed_for_lost_quorum(own_site: Site) -> None:
+    client = own_site.client
+    client.decide(TxId.new(), COMMIT, ["orders"])
+    until(lambda: all(client.admin.node_info(name)["open"] for name in NODES))
+    until(lambda: "has waited" in own_site.run("status").stdout)
+    own_site.cluster.kill("n1")
+    own_site.cluster.kill("n2")
+    until(lambda: client.admin.node_info("n3")["leader"] is None)
+
+    assert "has waited" not in Shell(own_site.config).run("status").stdout
+    screen = asyncio.run(refresh_waiting_list(own_site))
+    screen.view = ClusterView("demo", client.admin.nodes())
+    shown = "\n".join(line.plain for line in screen._render_list(10, 200))
+    assert "waits for a leader" in shown
+    assert "transactions of n1 are unknown" in shown
