@@ -30,10 +30,10 @@ from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.member_votes import VotesByNode
 from raftcoord.node.replication import ReplicatedLedger, try_propose
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.timers import TimerQueue
+from raftcoord.node.undecided import VotesByNode
 from raftcoord.types import Verdict
 
 log: Final = logging.getLogger("raftcoord.node")

@@ -25,10 +25,10 @@ from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.limits import NodeBounds
-from raftcoord.node.member_votes import fetch_member_votes
 from raftcoord.node.node import Node
 from raftcoord.node.preflight import check_machine
 from raftcoord.node.trust import Authenticator
+from raftcoord.node.undecided import VotesByNode
 from raftcoord.processes import daemon
 from raftcoord.processes.readiness import ProgressReporter
 from raftcoord.rpc.server import limit_accept_errors
@@ -46,6 +46,9 @@ if TYPE_CHECKING:
     from raftcoord.node.http.port import HttpPort
 
 log: Final = logging.getLogger("raftcoord.node")
+
+_VOTES_TIMEOUT_S: Final = 1.5
+"""How long a member may take to report its votes. The operator's request must still succeed within its timeout."""
 
 USAGE: Final = "usage: python -m raftcoord.node CLUSTER_YAML NAME"
 
@@ -237,6 +240,17 @@ def _refresh_members(config: Config, name: str) -> None:
     refresh(config, require_credentials_file(config.tls, Principal(Role.NODE, name)))
 
 
+def _fetch_member_votes(config: Config, name: str) -> VotesByNode:
+    """Return the ``undecided_votes`` of each member that responds at its client port. This function blocks."""
+    from raftcoord.client.synchronous import Client
+
+    credentials = None if config.tls is None else require_credentials_file(config.tls, Principal(Role.NODE, name))
+    with Client.from_config(config, name=name, credentials=credentials) as client:
+        statuses = client.admin.nodes(timeout=_VOTES_TIMEOUT_S)
+    answering = (status for status in statuses.values() if isinstance(status, dict))
+    return {status["node"]: status["undecided_votes"] for status in answering if "undecided_votes" in status}
+
+
 def _check_ledger_identity(config: Config, name: str, consensus: Consensus) -> None:
     """Raise ConfigError if this node would serve a second ledger under this cluster's certificate.
 
@@ -349,7 +363,7 @@ async def _serve(
         bounds=overrides.bounds,
         trust=trust,
         past=past,
-        fetch_votes=partial(fetch_member_votes, config, keyring),
+        fetch_votes=partial(asyncio.to_thread, _fetch_member_votes, config, name),
     )
 
     def recheck_credentials() -> None:

@@ -29,9 +29,9 @@ from raftcoord.node.admission import Admission
 from raftcoord.node.audit_log import format_invitation_entry
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers, build_members_status, map_result
-from raftcoord.node.member_votes import FetchVotes, VotesByNode
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import Sessions
+from raftcoord.node.undecided import FetchVotes, VotesByNode
 from raftcoord.types import NodeName
 
 

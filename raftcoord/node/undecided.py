@@ -4,7 +4,7 @@ The ledger has no record of either, so they are only in this node's memory. api/
 """
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from raftcoord.api.answers import Row
@@ -15,6 +15,11 @@ from raftcoord.node.listings import PageBuilder, Pages, undecided_row
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.types import State, TxId
+
+VotesByNode = Mapping[str, Mapping[str, str]]
+"""Each node's ``find_votes``. A node that could not be asked is missing."""
+
+FetchVotes = Callable[[], Awaitable[VotesByNode]]
 
 _MAY_BE_PREPARED: Final = (Ballot.ASKED, Ballot.YES, Ballot.SILENT)
 

@@ -48,7 +48,7 @@ def test_voter_of_undecided_transaction_is_kept(own_site: Site) -> None:
     assert "no undecided transactions at any node" in shell.run(*listing).stdout
 
     txid = TxId.new(TxId.new().ms - 5_000)
-    payload = {"op": "add", "key": "bob", "amount": 1}
+    payload = [{"op": "add", "key": "bob", "amount": 1}]
     with Client.from_config(own_site.config, prefer="any") as program:
         program.ask(operations.CALL, txid, "bob", payload, 90_000)
     relay = next(name for name in NODES if client.admin.node_info(name)["undecided_votes"])
