@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import COMMIT, AsyncClient, Client, LocalProtocolError, TxId
+from raftcoord import COMMIT, AsyncClient, Client, TxId, Unavailable
 from raftcoord.api import operations
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord_cli.top_screen import TopScreen, _refresh_transactions
@@ -64,14 +64,14 @@ def test_voter_of_undecided_transaction_is_kept(own_site: Site) -> None:
     assert str(txid) in problem["todo"]
     assert problem["run"] == "raftcoord txn ls --state undecided"
     for node in (relay, other):
-        with pytest.raises(LocalProtocolError, match=f"{txid} at {relay}. Keep its name and its data"):
+        with pytest.raises(Unavailable, match=f"{txid} at {relay}. Keep its name and its data"):
             client.ask_node(node, operations.FORGET_PARTICIPANT, "bob", "ann")
-        with pytest.raises(LocalProtocolError, match=f"txn resolve {txid}"):
+        with pytest.raises(Unavailable, match=f"txn resolve {txid}"):
             client.ask_node(node, operations.REPLACE_PARTICIPANT, "bob", "1a" * 16, "ann")
 
     own_site.cluster.pause(relay)
     try:
-        with pytest.raises(LocalProtocolError, match=f"{relay}, which could not be asked"):
+        with pytest.raises(Unavailable, match=f"{relay}, which could not be asked"):
             client.ask_node(other, operations.FORGET_PARTICIPANT, "bob", "ann")
         partial = shell.run(*listing)
     finally:
