@@ -1,6 +1,6 @@
 """raftcoord participant prepared: lists a participant's prepared branches with their payloads."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,13 +14,6 @@ if TYPE_CHECKING:
     from raftcoord.admin.prepared import BranchOutcome, PreparedPage, PreparedRow
     from raftcoord.config import Config
     from raftcoord.types import TxId
-
-_UNREADABLE_STORES: Final = {
-    **dict.fromkeys(("redis", "rediss", "valkey", "valkeys"), "Redis"),
-    **dict.fromkeys(("mongodb", "mongodb+srv"), "MongoDB"),
-    **dict.fromkeys(("http", "https"), "an HTTP service"),
-}
-"""The stores of participants that have no reader, keyed by URL scheme."""
 
 
 @click.command()
@@ -41,13 +34,13 @@ def prepared(store: str, txid: str | None, limit: int, config: Config | None, ou
     With TLS, it needs an operator's certificate. For an HTTP service or a custom participant, only the instance that
     voted has the payload, until it restarts.
 
-    If the participant is down, add the URL of its SQL database, or the file of `participant run`. That form imports
-    none of your code. If the nodes are down too, NAME is the name in the participant's constructor, and the outcomes
-    are unknown.
+    If the participant is down, add the URL of its SQL database, Redis or MongoDB, or the file of `participant run`.
+    That form imports none of your code. If the nodes are down too, NAME is the name in the participant's constructor,
+    and the outcomes are unknown.
 
     Each line has a txid, an age, the transaction's outcome, and the payload and result as JSON. The age can be up to a
-    minute too high. The payload is shown as the caller sent it. Bytes are shown as hex digits, and NaN and infinity as
-    strings.
+    minute too high. Without a SQL or MongoDB URL, it is the txid's age. The payload is shown as the caller sent it.
+    Bytes are shown as hex digits, and NaN and infinity as strings.
 
     A RemoteStep's result is wrapped in a list, and is null until `do` has returned. The file of `participant run`
     stores no payloads or times, so its lines show the locked accounts, their amounts after a commit, and the txid's
@@ -89,14 +82,6 @@ def prepared(store: str, txid: str | None, limit: int, config: Config | None, ou
 
 
 def _parse_store(given: str) -> tuple[str, ParticipantSource]:
-    from raftcoord.errors import ConfigError
-
-    scheme, separator, _ = given.partition("=")[2].partition("://")
-    if separator and (kind := _UNREADABLE_STORES.get(scheme.lower())):
-        raise ConfigError(
-            f"this command reads only PostgreSQL, MariaDB, MySQL and SQLite, and cannot read {kind}. List the txids "
-            "with `raftcoord txn ls --state open`. If an order has a key, `raftcoord txn why --key KEY` shows its txid"
-        )
     context = click.get_current_context()
     parameter = context.command.params[0]
     try:

@@ -5,8 +5,8 @@ only requests that decide nothing. If they are down, the branches are listed wit
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -15,11 +15,12 @@ import msgpack
 from raftcoord._internal.env import wall_ms
 from raftcoord.admin.doctor.branch_readers import AccountsReader, Unreadable
 from raftcoord.admin.doctor.participant_reader import ParticipantReader, ParticipantSource
+from raftcoord.admin.doctor.stores.interface import Owner, StoredRow, Unreachable
 from raftcoord.admin.instance_reader import InstanceReader
 from raftcoord.admin.stored_values import plain_as_json
 from raftcoord.api.answers import Row
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, Overloaded, Unavailable
 from raftcoord.participants.stored import decode_for_operator
 from raftcoord.types import State, TxId
@@ -94,36 +95,41 @@ def read_prepared(
     Without the cluster's id, this reads the branches of every cluster that the participant serves. Raises ConfigError
     if the store is not the participant's, and Unavailable if it cannot be reached.
     """
+    try:
+        with closing(_open_reader(name, source, registration)) as reader:
+            return reader.read_page(limit, txid, of_all_clusters=not registration.cluster)
+    except Unreachable as error:
+        raise Unavailable(str(error)) from None
+    except Unreadable as error:
+        raise ConfigError(str(error)) from None
+
+
+def _open_reader(name: str, source: ParticipantSource, registration: Registration) -> _StoreReader | _FileReader:
     identity = registration.identities.get(name, "")
-    if not isinstance(source, Path):
+    if isinstance(source, ResourceConfig):
         path = source.database().place.file_path(source.url())
         if path is not None and not path.exists():
             raise ConfigError(f"{path} does not exist; pass the URL that the participant uses, with an absolute path")
-        with closing(_DatabaseReader(source, registration.cluster, identity)) as database:
-            return database.read_page(limit, txid, of_all_clusters=not registration.cluster)
+    if not isinstance(source, Path):
+        return _StoreReader(source, registration.cluster, identity)
     if registration.cluster and name not in registration.identities:
         raise ConfigError(f"the cluster has no participant {name!r}; pass a name that `raftcoord participant ls` shows")
     if not source.is_file():
         raise ConfigError(
             f"{source} is not a file; pass the URL of the participant's database, or the file of `participant run`"
         )
-    try:
-        with closing(_FileReader(name, source, registration.cluster, identity)) as file:
-            return file.read_page(limit, txid, of_all_clusters=not registration.cluster)
-    except Unreadable as error:
-        raise ConfigError(str(error)) from None
+    return _FileReader(name, source, registration.cluster, identity)
 
 
-class _DatabaseReader(ParticipantReader):
-    """Reads payloads from a participant's database. Unlike the audit, it also works with the cluster id ""."""
+class _StoreReader(ParticipantReader):
+    """Reads payloads from a participant's store. Unlike the audit, it also works with the cluster id ""."""
 
     def read_page(self, limit: int, txid: TxId | None, *, of_all_clusters: bool) -> PreparedPage:
-        clusters = [self._records, *self._other_clusters] if of_all_clusters else [self._records]
-        stored: list[tuple[TxId, int, str]] = []
+        clusters = [self._owner, *self._other_clusters] if of_all_clusters else [self._owner]
+        stored: list[StoredRow] = []
         total = 0
-        for records in clusters:
-            with self._translate_errors():
-                its_rows, its_total = records.read_prepared(self._session, limit, txid)
+        for owner in clusters:
+            its_rows, its_total = self._store.read_prepared(owner, limit, txid)
             stored += its_rows
             total += its_total
         now_ms = wall_ms()
@@ -134,45 +140,29 @@ class _DatabaseReader(ParticipantReader):
         ]
         return PreparedPage(rows, total - len(rows), len(clusters))
 
-    def _find_stored_name(self, cluster: str, identity: str) -> str:
-        rows = self._read("SELECT participant, identity, cluster FROM raftcoord_participants")
-        identities = {name: stored for name, stored, _ in rows if "@" not in name}
+    def _choose_owner(self, owners: Sequence[Owner], cluster: str, identity: str) -> Owner:
+        identities = {each.name: each.identity for each in owners if "@" not in each.name}
         is_stored = identity in identities.values() if identity else self.name in identities
         if not is_stored:
             names = ", ".join(map(repr, sorted(identities))) or "no participant"
             if self.name in identities:
                 raise ConfigError(
-                    f"{self._database.shown()} has a participant {self.name!r}, but not the state that this cluster "
+                    f"{self._store.shown} has a participant {self.name!r}, but not the state that this cluster "
                     "uses under that name; pass the URL that the participant uses, or its own cluster with -c"
                 )
             advice = "pass the name that `raftcoord participant ls` shows, and the URL that this participant uses"
             if not cluster:
                 advice = "while the nodes are down, pass one of the stored names, and the URL that it uses"
-            raise ConfigError(f"{self._database.shown()} has no participant {self.name!r}, but has {names}; {advice}")
+            raise ConfigError(f"{self._store.shown} has no participant {self.name!r}, but has {names}; {advice}")
         if not cluster:
-            return self.name
-        if not identity and (identities[self.name], cluster) not in {(stored, joined) for _, stored, joined in rows}:
+            return next(each for each in owners if each.name == self.name)
+        joined = {(each.identity, each.cluster) for each in owners}
+        if not identity and (identities[self.name], cluster) not in joined:
             raise ConfigError(
-                f"participant {self.name!r} in {self._database.shown()} has never connected to cluster {cluster}; "
+                f"participant {self.name!r} in {self._store.shown} has never connected to cluster {cluster}; "
                 "pass its own cluster with -c or RAFTCOORD_URL"
             )
-        return super()._find_stored_name(cluster, identity)
-
-    @contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        shown = self._database.shown()
-        try:
-            yield
-        except ConnectionLost as error:
-            why = self._database.scrub(str(error)).rstrip(".")
-            raise Unavailable(f"cannot read {shown}: {why}. Check the URL, and that the database is running") from None
-        except SqlError as error:
-            why = self._database.scrub(str(error)).rstrip(".")
-            raise ConfigError(
-                f"{shown} cannot be read as a participant's database: {why}. Pass the URL that the participant uses, "
-                "with a login that can read raftcoord_participants and raftcoord_branches. For the file of "
-                "`participant run`, pass its path"
-            ) from None
+        return super()._choose_owner(owners, cluster, identity)
 
 
 class _FileReader(AccountsReader):

@@ -133,8 +133,8 @@ def test_wrong_name_and_wrong_database_are_explained(
 @pytest.mark.parametrize(
     ("store", "message"),
     [
-        ("shop=redis://:secret@127.0.0.1", "cannot read Redis. List the txids"),
-        ("shop=mongodb://app:secret@127.0.0.1/shop", "cannot read MongoDB"),
+        ("shop=redis://:secret@127.0.0.1/shop", "the Redis URL is invalid"),
+        ("shop=mongodb://app:secret@127.0.0.1", "names no database"),
         ("shop=http://app:secret@127.0.0.1", "cannot read an HTTP service"),
         ("postgresql://app:secret@127.0.0.1/shop", "must have the form NAME=FILE or NAME=URL"),
     ],

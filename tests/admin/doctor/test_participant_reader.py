@@ -148,7 +148,7 @@ def test_missing_file_is_not_created(tmp_path: Path) -> None:
     "value",
     [
         "postgresql://app:secret@db/bank?sslmode=require",
-        "bank=redis://:secret@db",
+        "bank=valkey://:secret@db",
         "bank=app:secret@db/bank",
         "app:secret@db/bank?sslmode=require",
         "bank=host=db password=secret",
