@@ -1,6 +1,6 @@
 """Reads the branches of a participant or a saga step in a SQL database, Redis or MongoDB.
 
-The participant may be running. All access is read-only. What differs between the stores is in the package ``stores``.
+The participant may be running. All access is read-only. The package ``stores`` has each store's queries.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -171,7 +171,7 @@ class ParticipantReader:
         return self._store.describe_repair(self._owner, txid)
 
     def find_risks(self) -> list[Finding]:
-        """Return what is unsafe in the store, or [] if that cannot be read."""
+        """Return the store's unsafe settings, or [] if they cannot be read."""
         return self._store.find_risks()
 
     def has_joined_service(self) -> bool:

@@ -162,7 +162,7 @@ def test_records_are_found_by_identity_and_cluster(site: Site, seats: Any) -> No
         part.commit(committed := prepare(part))
         txids.append(prepare(part))
         with open_reader(site, "served", cluster, seats.identity()) as reader:
-            assert (reader.list_prepared(), reader.list_committed(*ALL_TXIDS, 9)) == ({txids[-1]}, [committed])
+            assert (set(reader.list_prepared()), reader.list_committed(*ALL_TXIDS, 9)) == ({txids[-1]}, [committed])
             assert reader.may_have_run_in_other_cluster(txids) is (cluster == OTHER_CLUSTER)
     without_nodes = read_prepared("seats", StoreUrl("seats", site.reader_url), Registration("", {}), 9, None)
     assert ([row.txid for row in without_nodes.rows], without_nodes.clusters) == (sorted(txids), 2)
@@ -177,7 +177,7 @@ def test_commit_between_two_listings_is_in_one_of_them(site: Site, seats: Any) -
     with open_reader(site) as reader:
         assert not reader.list_committed(*ALL_TXIDS, 9)
         seats.commit(txid)
-        assert (reader.list_prepared(), reader.list_committed(*ALL_TXIDS, 9)) == (set(), [txid])
+        assert (set(reader.list_prepared()), reader.list_committed(*ALL_TXIDS, 9)) == (set(), [txid])
 
 
 def test_large_store_is_read_in_pages_in_the_order_of_the_txids(site: Site, seats: Any) -> None:

@@ -1,4 +1,4 @@
-"""What the operator's commands need from a participant's store."""
+"""The interface through which the operator's commands read a participant's store."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
