@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+import raftcoord
 from raftcoord import (
     COMMIT,
     AbortCause,
@@ -176,6 +177,20 @@ def test_serve_replaces_participant_with_fresh_state(tmp_path: Path) -> None:
                 with pytest.raises(LocalProtocolError, match="is a class"):
                     cluster.serve(SqliteParticipant, "bank")  # type: ignore[arg-type]
                 assert client.submit({"bank": [{"op": "expect", "key": "alice", "amount": amount}]}), "it still serves"
+
+
+def test_serve_aborts_the_undecided_call_of_the_replaced_participant(tmp_path: Path) -> None:
+    with testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(lambda: SqliteParticipant(tmp_path / "first.db"), "bank")
+
+        def call_and_replace() -> None:
+            with client.transaction() as tx:
+                tx.call("bank", [{"op": "set", "key": "alice", "amount": 5}])
+                cluster.serve(lambda: SqliteParticipant(tmp_path / "second.db"), "bank")
+
+        with pytest.raises(raftcoord.Aborted):
+            call_and_replace()
+        assert client.submit({"bank": [{"op": "set", "key": "bob", "amount": 5}]})
 
 
 def test_requests_raise_unavailable_while_cluster_is_unreachable(
