@@ -42,7 +42,12 @@ _FAULT_OPTIONS: Final = (
     click.option(
         "--rate",
         type=FiniteFloatRange(0, min_open=True),
-        help="Orders per second. [default: 200; 5 for databases-services]",
+        help="Orders per second. [default: 200; 20 with --workload; 5 for databases-services]",
+    ),
+    click.option(
+        "--workload",
+        type=FILE,
+        help="A Python file with your participants, requests and invariant, to use instead of the test banks.",
     ),
 )
 _CLUSTER_OPTIONS: Final = (
@@ -259,6 +264,17 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
 
     On a running cluster (--cluster) the drill uses its own participants and accounts. It kills nodes only with the
     commands that you specify with --hook.
+
+    --workload runs your own participants. Its file runs in an empty directory, with RAFTCOORD_CONFIG set, and defines:
+
+    \b
+    COMMANDS                    the command of each participant, keyed by its name
+    make_payloads()             returns the payloads of one submit
+    send(client, key)           instead of make_payloads: sends one request,
+                                and returns its Outcome, True or False
+    check_invariant(committed)  asserts that the data fits the committed
+                                payloads, or with send, the committed keys
+    reset()                     optional; runs before each drill
 
     --file runs a custom drill. Its steps run in order:
 

@@ -19,7 +19,7 @@ The running time is linear in the number of transactions, nodes and accounts.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -117,7 +117,7 @@ def audit(
         opening: The balances before the trial.
         books: The state of each bank after the trial.
     """
-    case = _Auditor(attempts, list(told), ledgers, opening, books)
+    case = _Auditor(attempts, list(told), ledgers, attempts=attempts, opening=opening, books=books)
     case.collect_outcomes()
     violations = (
         *case.check_ledgers_agree(),
@@ -134,15 +134,20 @@ def audit(
     return AuditResult(not violations, violations, case.compute_figures())
 
 
-@dataclass(slots=True)
-class _Auditor:
-    """Holds the evidence of a trial and checks it against the rules in the module docstring."""
+def audit_ledgers(told: Sequence[Told], ledgers: Mapping[str, Mapping[TxId, LedgerRow]]) -> list[AuditViolation]:
+    """Check the rules that need no banks, for the transactions in ``told``."""
+    case = _LedgerAuditor(dict.fromkeys(each.txid for each in told), list(told), ledgers)
+    case.collect_outcomes()
+    return [*case.check_ledgers_agree(), *case.check_history(), *case.check_responses(), *case.check_log_positions()]
 
-    attempts: Mapping[TxId, Order]
+
+@dataclass(slots=True)
+class _LedgerAuditor:
+    """Compares the clients' responses with the nodes' ledgers."""
+
+    txids: Collection[TxId]
     told: list[Told]
     ledgers: Mapping[str, Mapping[TxId, LedgerRow]]
-    opening: OpeningBalances
-    books: Mapping[str, Books]
     outcome: dict[TxId, State | None] = field(default_factory=dict)
     unattempted: set[TxId] = field(default_factory=set)
 
@@ -151,7 +156,7 @@ class _Auditor:
 
         The outcome comes from the first node that has one. ``check_ledgers_agree`` reports differences between nodes.
         """
-        for txid in self.attempts:
+        for txid in self.txids:
             states = (rows.get(txid, UNDECIDED).state for rows in self.ledgers.values())
             self.outcome[txid] = next((state for state in states if state in _FINAL_STATES), None)
         self.unattempted = {told.txid for told in self.told if told.certainty == "not attempted"}
@@ -187,7 +192,7 @@ class _Auditor:
         call caused. The check uses a horizon of 0, because no drill runs long enough for the cluster to forget a
         decision.
         """
-        found = verify_history(to_recorded_calls(self.attempts, self.told), unseen_resolves=True, horizon_ms=0)
+        found = verify_history(to_recorded_calls(self.txids, self.told), unseen_resolves=True, horizon_ms=0)
         for violation in found.violations:
             yield AuditViolation(violation.kind, violation.txid, violation.what)
 
@@ -230,6 +235,15 @@ class _Auditor:
                     )
                     yield AuditViolation("moved", told.txid, what)
                     break
+
+
+@dataclass(slots=True, kw_only=True)
+class _Auditor(_LedgerAuditor):
+    """Also compares the outcomes with the banks' books."""
+
+    attempts: Mapping[TxId, Order]
+    opening: OpeningBalances
+    books: Mapping[str, Books]
 
     def check_banks(self) -> Iterator[AuditViolation]:
         """Check that both banks applied each commit, neither applied an abort, and no branch is still prepared."""

@@ -94,6 +94,8 @@ class History:
     def __init__(self) -> None:
         self.attempts: dict[TxId, Order] = {}
         """The payment order for each txid, recorded before the transaction is submitted."""
+        self.keys: dict[TxId, str] = {}
+        """The key for each txid of a user's workload, recorded with its outcome."""
         self.responses: list[Told] = []
         self.committed = 0
         """Number of COMMITTED responses."""
@@ -110,7 +112,8 @@ class History:
         self._in_doubt[txid] = None
 
     def add(self, told: Told) -> None:
-        check(told.txid in self.attempts, f"an answer for txid {told.txid}, which was never submitted")
+        is_submitted = told.txid in self.attempts or told.txid in self.keys
+        check(is_submitted, f"an answer for txid {told.txid}, which was never submitted")
         self.responses.append(told)
         if told.certainty != "unknown":
             self._in_doubt.pop(told.txid, None)
@@ -148,7 +151,10 @@ class History:
                     "txid": str(told.txid),
                     "state": str(told.state) if told.state is not None else None,
                 }
-                row["order_id"] = self.attempts[told.txid].order_id
+                if told.txid in self.keys:
+                    row["key"] = self.keys[told.txid]
+                else:
+                    row["order_id"] = self.attempts[told.txid].order_id
                 file.write(json.dumps(row) + "\n")
 
 

@@ -19,16 +19,18 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from raftcoord._internal.loops import wait_until
+from raftcoord.api import operations
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.leader import ANY
 from raftcoord.config import Config
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.errors import InDoubt, RaftcoordError, Unavailable
+from raftcoord.errors import ConfigError, InDoubt, RaftcoordError, Unavailable
 from raftcoord.processes.certificates import enable_tls, ensure_certificates
 from raftcoord.processes.commands import NODE, python
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
+from raftcoord.processes.process_group import ProcessGroup
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tools.drills.audit import Books, LedgerRow
 from raftcoord.tools.drills.banks import create_bank_databases, list_prepared_txids, read_books
@@ -146,8 +148,12 @@ class DrillCluster:
             self._processes = self._make_local_cluster(config)
         self.nodes: Sequence[str] = tuple(node.name for node in self.config.nodes)
         self.links = create_links(self.config, plan.seed)
-        self.participants = {name: self._make_bank_process(name, banks) for name, banks in plan.participants.items()}
-        """The processes of the SQLite participants."""
+        self.participants: dict[str, LocalProcess | ProcessGroup] = {
+            name: self._make_bank_process(name, banks) for name, banks in plan.participants.items()
+        }
+        """The processes of the SQLite participants, or the commands of a user's workload."""
+        self.participant_faults: Counter[str] = Counter()
+        """How often ``choose_participant`` has returned each name."""
         self._running: set[str] = set()
         self._paused: set[str] = set()
 
@@ -190,7 +196,7 @@ class DrillCluster:
         self.programs[name] = self._make_process(name, name, command)
         return self.programs[name]
 
-    def _find_process(self, name: str) -> LocalProcess:
+    def _find_process(self, name: str) -> LocalProcess | ProcessGroup:
         """Look up a participant process or program by name."""
         return self.participants.get(name) or self.programs[name]
 
@@ -297,13 +303,43 @@ class DrillCluster:
             elif name == RESOLVER:
                 self._processes.start_resolver()
             else:
-                self._find_process(name).start()
-                if wait_ready:
-                    self._find_process(name).wait_ready()
+                process = self._find_process(name)
+                process.start()
+                if wait_ready and isinstance(process, LocalProcess):
+                    process.wait_ready()
 
         await asyncio.to_thread(start)
         if name in self.nodes:
             self._running.add(name)
+        elif wait_ready and name in self._commands:
+            await self._wait_until_serving(name)
+
+    @property
+    def _commands(self) -> dict[str, ProcessGroup]:
+        """The participants that a user's commands serve."""
+        return {name: each for name, each in self.participants.items() if isinstance(each, ProcessGroup)}
+
+    async def _wait_until_serving(self, name: str) -> None:
+        """Wait until a user's participant is connected, which its output need not show. Raises ConfigError."""
+        command = self._commands[name]
+        connected: set[str] = set()
+
+        async def is_over() -> bool:
+            for status in (await self.fetch_node_statuses()).values():
+                connected.update(status["participants"])
+            has_majority = 2 * len(self.up) > len(self.nodes)  # without one, the nodes cannot admit it
+            return name in connected or not has_majority or command.pid is None
+
+        if not await wait_until(is_over, READY_TIMEOUT_S):
+            others = ", ".join(sorted(connected - self.participants.keys()))
+            hint = (
+                f"The keys of COMMANDS must be participant names, and these are connected: {others}. " if others else ""
+            )
+            raise ConfigError(
+                f"participant {name} has not connected within {READY_TIMEOUT_S:g} s. {hint}{command.describe_output()}"
+            )
+        if ending := command.describe_exit():
+            raise ConfigError(f"participant {name} did not start: its command {ending}. {command.describe_output()}")
 
     async def stop(self, name: str) -> float:
         """Stop a node with SIGTERM and return the seconds it took to exit."""
@@ -378,6 +414,13 @@ class DrillCluster:
         """Pick a name with the seeded random generator."""
         return self.rng.choice(names)
 
+    def choose_participant(self) -> str:
+        """Pick one of the participant processes that were picked least often, so that a short drill reaches each."""
+        least = min(self.participant_faults[name] for name in self.participants)
+        name = self.choose([name for name in self.participants if self.participant_faults[name] == least])
+        self.participant_faults[name] += 1
+        return name
+
     @property
     def up(self) -> Sequence[str]:
         """The nodes that no fault has killed or paused."""
@@ -390,6 +433,14 @@ class DrillCluster:
     def crashed_nodes(self) -> list[str]:
         """Return the nodes that exited without being killed by a fault."""
         return sorted(name for name in self._running if self.pid(name) is None)
+
+    def describe_exited_commands(self) -> list[str]:
+        """Return a message for each of a user's commands that has ended without being killed by a fault."""
+        return [
+            f"the command of {name} {ending}. {command.describe_output()}"
+            for name, command in self._commands.items()
+            if (ending := command.describe_exit())
+        ]
 
     async def wait_for_exit(self, name: str, seconds: float) -> bool:
         """Wait up to ``seconds`` for an expected node exit, and return whether it happened."""
@@ -473,11 +524,25 @@ class DrillCluster:
         return found
 
     async def count_prepared(self) -> int | None:
-        """Return the number of prepared branches, or None if a database is unreachable."""
+        """Return the number of prepared branches, or None if a database or a user's participant is unreachable."""
+        if self._commands:
+            counts = await asyncio.gather(*map(self._ask_prepared_count, self._commands))
+            return None if None in counts else sum(filter(None, counts))
         try:
             return len(list_prepared_txids(self.files)) + len(await asyncio.to_thread(self.databases.list_prepared))
         except ConnectionLost:
             return None
+
+    async def _ask_prepared_count(self, name: str) -> int | None:
+        """Return how many branches a running participant has prepared, or None if it does not respond."""
+        operation = operations.LIST_PREPARED
+        request = operation.encode(operation.build_request(name, 0, None))
+        for node in self.up:
+            with contextlib.suppress(RaftcoordError):
+                response = await self.links[NodeName(node)].request(operation.method, request)
+                if "total" in response:
+                    return int(response["total"])
+        return None
 
     async def wait_until_unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
         """Wait until none of ``txids`` is prepared in any database.
@@ -529,7 +594,7 @@ class DrillCluster:
                 left.append("the nodes have not applied the same entries")
         prepared = await self.count_prepared()
         if prepared is None:
-            return [*left, "a database does not answer"]
+            return [*left, f"a {'participant' if self._commands else 'database'} does not answer"]
         return [*left, f"{prepared} branches prepared"] if prepared else left
 
     async def fetch_ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:

@@ -116,7 +116,7 @@ def _render_drill(run: DrillRun, *, titled: bool) -> Markup:
         render_summary(report_text.summarize_drill(report)),
         *_render_violations(report),
         *_render_actions(report),
-        *(_render_timeline(report.timeline) if report.timeline is not None else []),
+        *(_render_timeline(report.timeline, has_banks="banks" in report.figures) if report.timeline else []),
         *_render_crash_cases(report),
         id=_section_id(run.name),
     )
@@ -170,7 +170,7 @@ def _render_actions(report: DrillReport) -> Iterable[Markup]:
         )
 
 
-def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
+def _render_timeline(timeline: Timeline, *, has_banks: bool) -> Iterable[Markup]:
     yield element("h3", "Results for clients")
     if timeline.faults:
         yield element(
@@ -187,7 +187,7 @@ def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
     if not timeline.aborts:
         return
     yield element("h3", "Aborted transactions, by cause")
-    if any(cause.startswith("account") for cause, _ in timeline.aborts):
+    if has_banks and any(cause.startswith("account") for cause, _ in timeline.aborts):
         yield element("p", "Some accounts are empty on purpose, so that some orders are refused.")
     lines = [(cause, f"{count:,}") for cause, count in timeline.aborts] or [("everything was committed", "")]
     yield render_table(("cause", "transactions"), lines, numbers_from=1)

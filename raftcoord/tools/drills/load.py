@@ -6,8 +6,8 @@ attempted. An in-doubt transaction is resolved first. Checking the responses is 
 
 import asyncio
 import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, Protocol
 
 from raftcoord._internal.backoff import backoff
 from raftcoord.errors import Aborted, InDoubt, Overloaded, TxidUsed, Unavailable
@@ -69,6 +69,16 @@ class LoadGenerator:
         The schedule does not wait for responses (an open-loop load). If ``in_flight_max`` transactions are already open
         when an order is due, that order is skipped. Set ``self.rate_per_s`` to change the rate.
         """
+        await self.start_at_rate(self.submit_order, orders, rate_per_s, in_flight_max)
+
+    async def start_at_rate[T](
+        self,
+        send: Callable[[T], Coroutine[Any, Any, object]],
+        orders: Iterator[T],
+        rate_per_s: float,
+        in_flight_max: int,
+    ) -> None:
+        """Like ``run_at_rate``, but pass each order to ``send``, which must count it in ``in_flight``."""
         loop = asyncio.get_running_loop()
         self.rate_per_s = rate_per_s
         due_s = loop.time()
@@ -80,7 +90,7 @@ class LoadGenerator:
                 if self.in_flight >= in_flight_max:
                     self.held_back += 1
                     continue
-                open_transactions.create_task(self.submit_order(order))
+                open_transactions.create_task(send(order))
 
     async def pay_all(self, orders: Iterable[Order], in_flight: int, give_up_s: float) -> list[Order]:
         """Pay every order, ``in_flight`` at a time, retrying after aborts.

@@ -15,6 +15,7 @@ from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.options import FLAGS, DrillOptions
 from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, format_command
+from raftcoord.tools.drills.workload.process import validate_workload
 
 ALL_DRILLS: Final = "all"
 """The name that selects every drill that can run on this machine within a few minutes."""
@@ -153,8 +154,15 @@ def plan_series(names: Iterable[str], options: DrillOptions, own: Iterable[Drill
     """Plan a run of the built-in drills in ``names``, followed by the user's drills in ``own``.
 
     The name "all" is expanded. Raises ConfigError for an unknown name, an option that no drill accepts, or a value that
-    some drill rejects.
+    some drill rejects. A workload file is imported, so that its mistakes are reported before the first drill.
     """
+    plan = _select_drills(names, options, own)
+    if options.workload is not None:
+        validate_workload(options.workload)
+    return plan
+
+
+def _select_drills(names: Iterable[str], options: DrillOptions, own: Iterable[Drill]) -> SeriesPlan:
     wanted = list(names)
     left_out: list[SkippedDrill] = []
     found: list[Drill] = []
@@ -170,6 +178,9 @@ def plan_series(names: Iterable[str], options: DrillOptions, own: Iterable[Drill
     found += own
     if not found:
         raise ConfigError("no drill was specified; choose one from `raftcoord drill ls`, or pass your own with --file")
+    for drill in found:
+        if drill.describe_workload_conflict(options):  # it must not run without the workload, and report HELD
+            drill.check(options)
     if len(found) == 1:
         found[0].check(options)
         return SeriesPlan(((found[0], options),), tuple(left_out))

@@ -2,22 +2,26 @@
 
 import asyncio
 import random
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
 
 from raftcoord._internal.loops import wait_until
 from raftcoord.processes.commands import NODE
 from raftcoord.tools.drills import failpoints
 from raftcoord.tools.drills.client_history import latency_during_faults
-from raftcoord.tools.drills.cluster import ClusterPlan, assign_banks_to_processes
-from raftcoord.tools.drills.drill import ALL_FAULTS, DURATION_S, EXPECTATIONS, RATE_PER_S, Drill, DrillStep
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, assign_banks_to_processes
+from raftcoord.tools.drills.drill import ALL_FAULTS, DURATION_S, EXPECTATIONS, Drill, DrillStep
 from raftcoord.tools.drills.faults.record import PromiseBroken
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.orders import OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, OnEvent
-from raftcoord.tools.drills.trial import ActiveFault, Trial, run_trial
+from raftcoord.tools.drills.trial import ActiveFault, Trial, run_and_report, run_trial
 from raftcoord.tools.drills.user_nodes import UserNodes
+from raftcoord.tools.drills.workload.trial import WorkloadTrial
 from raftcoord.types import State
 
 IN_FLIGHT_MAX: Final = 256
@@ -30,50 +34,82 @@ _EMPTY_ACCOUNT_INTERVAL: Final = 20
 
 def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Submit orders at a steady rate while injecting the drill's faults, then audit and return the report."""
-    orders = OrderGenerator(
-        options.seed, banks=_BANKS, accounts=_ACCOUNTS_PER_BANK, empty_every=_EMPTY_ACCOUNT_INTERVAL
-    )
-    opening, faults = orders.opening_balances(), drill.all_faults
+    faults = drill.all_faults
     needs_failpoints = any(fault.rigged for fault in faults) and options.node_module == NODE
     plan = ClusterPlan(
         drill.nodes or options.nodes,
         options.seed,
-        opening,
-        assign_banks_to_processes(opening, 1),
         prefer=drill.prefer,
         node_module=failpoints.MODULE if needs_failpoints else options.node_module,
         breakable_links=any(fault.breaks_links for fault in faults),
-        user_nodes=None if options.cluster is None else UserNodes.from_options(options, tuple(opening)),
     )
-    rate_per_s = drill.steps[0].number if drill.steps else options.rate or RATE_PER_S
+    if options.workload is not None:
+        return _run_on_workload(drill, options, plan, options.workload, on_event)
+    return _run_on_banks(drill, options, plan, on_event)
 
-    async def run_under_load(trial: Trial) -> DrillReport:
-        setting = f"{len(trial.cluster.nodes)} nodes, {_BANKS + 1} test banks"
-        what = f"{len(drill.steps)} steps" if drill.steps else drill.summary
-        trial.emit_event("start", f"{what}: {setting}, {rate_per_s:g} orders/s")
-        with trial.interruptible():
-            async with asyncio.TaskGroup() as group, trial.report_progress():
-                load = group.create_task(trial.load.run_at_rate(orders.orders(), rate_per_s, IN_FLIGHT_MAX))
-                began_s = trial.now_s()
-                await trial.wait_for_commit("after the start, before any fault")
-                await (_run_steps(trial, drill.steps) if drill.steps else _run_faults(trial, drill, options))
-                trial.load.stop()
-                load_s = trial.now_s() - began_s
-                await load
-            report = await trial.finish(drill.name, keep=options.keep)
-        figures = {
-            **latency_during_faults(report.timeline),
-            "orders_held_back": trial.load.held_back,
-            "load_s": load_s,
-            "commits_per_s": trial.history.committed / load_s,
-        }
-        return report.with_figures(
-            figures,
-            setting=f"{setting}, {len(trial.history.attempts):,} transactions in {load_s:.1f} s",
-            more={"points": dict(trial.cluster.points_hit)} if trial.cluster.points_hit else {},
-        )
 
-    return run_trial(plan, on_event, run_under_load)
+def _run_on_banks(drill: Drill, options: DrillOptions, plan: ClusterPlan, on_event: OnEvent) -> DrillReport:
+    orders = OrderGenerator(
+        options.seed, banks=_BANKS, accounts=_ACCOUNTS_PER_BANK, empty_every=_EMPTY_ACCOUNT_INTERVAL
+    )
+    opening = orders.opening_balances()
+    user_nodes = None if options.cluster is None else UserNodes.from_options(options, tuple(opening))
+    plan = replace(plan, opening=opening, participants=assign_banks_to_processes(opening, 1), user_nodes=user_nodes)
+
+    async def work(trial: Trial) -> DrillReport:
+        send = partial(trial.load.run_at_rate, orders.orders(), in_flight_max=IN_FLIGHT_MAX)
+        return await _run_under_load(trial, drill, options, f"{_BANKS + 1} test banks", send)
+
+    return run_trial(plan, on_event, work)
+
+
+def _run_on_workload(
+    drill: Drill, options: DrillOptions, plan: ClusterPlan, path: Path, on_event: OnEvent
+) -> DrillReport:
+    async def work(cluster: DrillCluster) -> DrillReport:
+        trial = WorkloadTrial(cluster, on_event, path)
+        async with trial.serving():
+            send = partial(trial.load.run, patience_s=trial.settle_timeout_s)
+            participants = f"{path.name} with {', '.join(cluster.participants)}"
+            return trial.add_findings(await _run_under_load(trial, drill, options, participants, send))
+
+    return run_and_report(plan, work)
+
+
+async def _run_under_load(
+    trial: Trial,
+    drill: Drill,
+    options: DrillOptions,
+    participants: str,
+    send: Callable[[float], Coroutine[Any, Any, None]],
+) -> DrillReport:
+    """Inject the faults while ``send(rate_per_s)`` generates the load, and return the trial's report."""
+    rate_per_s = drill.get_rate_per_s(options)
+    setting = f"{len(trial.cluster.nodes)} nodes, {participants}"
+    what = f"{len(drill.steps)} steps" if drill.steps else drill.summary
+    trial.emit_event("start", f"{what}: {setting}, {rate_per_s:g} orders/s")
+    with trial.interruptible():
+        async with asyncio.TaskGroup() as group, trial.report_progress():
+            load = group.create_task(send(rate_per_s))
+            began_s = trial.now_s()
+            await trial.wait_for_commit("after the start, before any fault")
+            await (_run_steps(trial, drill.steps) if drill.steps else _run_faults(trial, drill, options))
+            trial.load.stop()
+            load_s = trial.now_s() - began_s
+            await load
+        report = await trial.finish(drill.name, keep=options.keep)
+    figures = {
+        **latency_during_faults(report.timeline),
+        "orders_held_back": trial.load.held_back,
+        "load_s": load_s,
+        "commits_per_s": trial.history.committed / load_s,
+    }
+    transactions = len(trial.history.attempts) + len(trial.history.keys)
+    return report.with_figures(
+        figures,
+        setting=f"{setting}, {transactions:,} transactions in {load_s:.1f} s",
+        more={"points": dict(trial.cluster.points_hit)} if trial.cluster.points_hit else {},
+    )
 
 
 async def _run_faults(trial: Trial, drill: Drill, options: DrillOptions) -> None:

@@ -261,12 +261,12 @@ async def _change_members_during_crash(cluster: DrillCluster, step: str, name: s
 
 def kill_participant(cluster: DrillCluster) -> FaultSteps:
     """Kill a participant. Its prepared branches must survive the restart and receive their outcomes."""
-    return kill(cluster, cluster.choose(tuple(cluster.participants)))
+    return kill(cluster, cluster.choose_participant())
 
 
 def pause_participant(cluster: DrillCluster) -> FaultSteps:
     """Suspend a participant. Its branches stay prepared, and new transactions that involve it time out."""
-    return pause(cluster, cluster.choose(tuple(cluster.participants)))
+    return pause(cluster, cluster.choose_participant())
 
 
 # -- a process by its name --------------------------------------------------------------------------------------------

@@ -61,6 +61,7 @@ class DrillFault:
         needs_running_node: Whether at least one node must be running.
         needs_peers: Whether the cluster needs more than one node. Implied by ``breaks_links``.
         rigged: Whether the nodes need failpoints (drills/failpoints.py).
+        own_programs: Whether the fault runs the drill's own programs, which rules out a user's workload.
         lacks: Returns the reason why this machine cannot run the fault, or "".
     """
 
@@ -73,4 +74,5 @@ class DrillFault:
     needs_running_node: bool = True
     needs_peers: bool = False
     rigged: bool = False
+    own_programs: bool = False
     lacks: Callable[[], str] = lambda: ""
