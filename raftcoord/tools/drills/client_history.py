@@ -101,9 +101,19 @@ class History:
         """Number of COMMITTED responses."""
         self.last_commit_s = -math.inf
         """Arrival time of the latest COMMITTED response."""
-        self.longest_pause_s = 0.0
-        """Longest gap between two consecutive COMMITTED responses."""
+        self.longest_pause: Interval | None = None
+        """The longest gap between two consecutive COMMITTED responses, or the longest failover if that is longer."""
         self._in_doubt: dict[TxId, None] = {}
+
+    @property
+    def longest_pause_s(self) -> float:
+        """The length of ``longest_pause``, or 0 if there is none."""
+        return 0.0 if self.longest_pause is None else self.longest_pause.end_s - self.longest_pause.start_s
+
+    def record_pause(self, pause: Interval) -> None:
+        """Record a time in which nothing new was committed."""
+        if pause.end_s - pause.start_s > self.longest_pause_s:
+            self.longest_pause = pause
 
     def record_attempt(self, txid: TxId, order: Order) -> None:
         """Record that a client is about to submit ``order`` as ``txid``."""
@@ -119,7 +129,7 @@ class History:
             self._in_doubt.pop(told.txid, None)
         if told.state is State.COMMITTED:
             if self.committed:
-                self.longest_pause_s = max(self.longest_pause_s, told.returned_s - self.last_commit_s)
+                self.record_pause(Interval(self.last_commit_s, told.returned_s))
             self.committed += 1
             self.last_commit_s = told.returned_s
 

@@ -84,7 +84,7 @@ class Scale(NamedTuple):
 
 
 def plot_timeline(timeline: Timeline) -> Markup:
-    """Plot throughput, latency, in-flight transactions and in-doubt branches."""
+    """Plot throughput, latency, in-flight transactions and prepared branches."""
     step = f"{timeline.step_s:g} s" if timeline.step_s != 0.5 else "half second"
     commits = [PlotLine("", "main", timeline.commits_per_s)]
     latency = [PlotLine("p99", "high", timeline.p99_ms), PlotLine("p50", "main", timeline.p50_ms)]
@@ -97,7 +97,11 @@ def plot_timeline(timeline: Timeline) -> Markup:
         ),
         _plot_time_series(timeline, "Transactions in flight", f"the most per {step}", in_flight, linear_scale),
         _plot_time_series(
-            timeline, "Branches in doubt", "prepared, and the outcome is not known there yet", in_doubt, linear_scale
+            timeline,
+            "Prepared branches",
+            "the participant has voted yes, and has not yet applied the outcome",
+            in_doubt,
+            linear_scale,
         ),
     )
 

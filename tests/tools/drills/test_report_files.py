@@ -57,6 +57,14 @@ def test_untrusted_text_is_escaped() -> None:
     )
 
 
+def test_plot_and_figure_of_different_things_do_not_share_a_name() -> None:
+    """Many branches can be prepared while every client gets its outcome from its first call."""
+    text = element_text(parse_report(make_run(report().with_figures({"once_in_doubt": 0}))))
+    assert "Prepared branches" in text
+    assert "transactions whose client had to ask again for the outcome" in text
+    assert "in doubt" not in text
+
+
 def test_plots_show_fault_bands_within_bounds() -> None:
     root = parse_report(make_run(report()))
     plots = root.findall(".//svg")
@@ -64,7 +72,7 @@ def test_plots_show_fault_bands_within_bounds() -> None:
         "Commits per second",
         "Latency of a commit",
         "Transactions in flight",
-        "Branches in doubt",
+        "Prepared branches",
     ]
     for plot in plots:
         bands = [(float(band.get("x", "")), float(band.get("width", ""))) for band in plot.findall("rect")]

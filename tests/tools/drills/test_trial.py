@@ -192,3 +192,33 @@ def test_cluster_without_commits_is_reported_as_stalled(world: FakeCluster, monk
         return [violation.kind for violation in trial.broken]
 
     assert run_fake_trial(world, work)[0] == ["stalled"]
+
+
+def test_longest_interruption_covers_every_failover(world: FakeCluster) -> None:
+    """The leader still commits while the fault looks for it, and one of its responses arrives during the election."""
+
+    async def work(trial: Trial) -> DrillReport:
+        async def fault(cluster: Any) -> FaultSteps:
+            await asyncio.sleep(0.05)
+            await trial.load.submit_order(ORDERS[1])
+            yield FaultStep("kill -9 of nobody", Leader("n1", 1))
+            await asyncio.sleep(0.1)
+            await trial.load.submit_order(ORDERS[2])
+            await asyncio.sleep(0.1)
+            world.term = 2
+            await trial.load.pay_all(ORDERS[3:], 1, 5.0)
+            yield FaultStep("nobody started again")
+
+        await trial.load.submit_order(ORDERS[0])
+        await trial.run_fault(fault, 0.0)
+        return await trial.finish("a trial")
+
+    report, trial, _ = run_fake_trial(world, work)
+    _, last_of_old_leader, _, first_of_new_leader, _ = (told.returned_s for told in trial.history.commits())
+    failover_s = report.figures["failover_s_max"]
+    assert failover_s == pytest.approx(first_of_new_leader - last_of_old_leader)
+    assert report.figures["longest_pause_s"] >= failover_s
+    assert report.timeline is not None
+    assert report.timeline.longest_pause is not None
+    start_s, end_s = report.timeline.longest_pause
+    assert end_s - start_s == pytest.approx(report.figures["longest_pause_s"]), "the plot shows the same pause"
