@@ -509,19 +509,19 @@ class DrillCluster:
     async def resolve_outcome(self, txid: TxId) -> State:
         """Resolve ``txid`` through any running node. Raises Unavailable after READY_TIMEOUT_S."""
 
-        async def try_resolve() -> State | None:
+        async def try_resolve() -> list[State]:  # a list, because ABORTED is false and would not end the wait
             for name in self.up:
                 with contextlib.suppress(Unavailable, InDoubt):
                     params = [txid, round(1000 * DECIDE_TIMEOUT_S)]
                     state, *_ = await self.links[NodeName(name)].request(
                         "resolve", params, timeout_s=2 * DECIDE_TIMEOUT_S
                     )
-                    return State(state)
-            return None
+                    return [State(state)]
+            return []
 
-        if (found := await wait_until(try_resolve, READY_TIMEOUT_S)) is None:
+        if not (found := await wait_until(try_resolve, READY_TIMEOUT_S)):
             raise Unavailable(f"no node has an outcome for transaction {txid}")
-        return found
+        return found[0]
 
     async def count_prepared(self) -> int | None:
         """Return the number of prepared branches, or None if a database or a user's participant is unreachable."""

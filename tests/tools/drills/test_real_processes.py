@@ -17,9 +17,12 @@ from raftcoord.tools.bench import cluster as bench
 from raftcoord.tools.bench.measurement import BenchOptions, Measurement
 from raftcoord.tools.demos.demo import DemoOptions, run_demo
 from raftcoord.tools.drills import banks, catalog
+from raftcoord.tools.drills.cluster import READY_TIMEOUT_S, ClusterPlan, DrillCluster
 from raftcoord.tools.drills.node_link import NodeLink
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import Event
+from raftcoord.tools.drills.runner import run_on_cluster
+from raftcoord.types import State, TxId
 from tests.support.paths import ROOT
 
 
@@ -248,3 +251,11 @@ def test_cluster_benchmarks_return_measurements(temp: Path) -> None:
 def test_malformed_bank_argument_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert banks.main(["--config", "none.yaml", "--name", "x", "bank-aa"]) == 1
     assert "'bank-aa' is not a bank; write BANK=DB" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("temp")
+def test_abort_is_resolved_without_waiting_for_the_timeout() -> None:
+    async def resolve(cluster: DrillCluster) -> State:
+        return await asyncio.wait_for(cluster.resolve_outcome(TxId.new()), READY_TIMEOUT_S / 2)
+
+    assert run_on_cluster(ClusterPlan(1, 1, clients=0), resolve) is State.ABORTED
