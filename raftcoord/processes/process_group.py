@@ -17,11 +17,11 @@ from typing import Final
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.errors import ConfigError
 from raftcoord.processes import daemon
-from raftcoord.processes.local_process import wait_until
+from raftcoord.processes.local_process import inspect_process, wait_until
 
 _WATCHDOG_SCRIPT: Final = 'read _; kill -s KILL -- "-$0"'
 _EXIT_TIMEOUT_S: Final = 2.0
-"""How long to wait for killed workers to disappear. They stay as zombies if the system's init does not reap them."""
+"""How long to wait for killed workers to release their ports and locks."""
 
 _OUTPUT_LINES_MAX: Final = 20
 _OUTPUT_BYTES_MAX: Final = 16 << 10
@@ -119,7 +119,7 @@ class ProcessGroup:
             self._watchdog.kill()
             self._watchdog.wait()
         child.wait()
-        wait_until(lambda: not _signal_group(child.pid, 0), _EXIT_TIMEOUT_S)
+        wait_until(lambda: not _has_live_member(child.pid), _EXIT_TIMEOUT_S)
 
     def pause(self) -> None:
         """Suspend the whole group with SIGSTOP."""
@@ -130,6 +130,19 @@ class ProcessGroup:
         """Resume the whole group with SIGCONT."""
         if self._child is not None:
             _signal_group(self._child.pid, signal.SIGCONT)
+
+
+def _has_live_member(group: int) -> bool:
+    """Return whether a process of the group has not exited. Zombies do not count, because init may reap them late."""
+    if not _signal_group(group, 0):
+        return False
+    if not Path("/proc/self/stat").exists():
+        return True
+    for pid in (int(each.name) for each in Path("/proc").iterdir() if each.name.isdecimal()):
+        with suppress(OSError):
+            if os.getpgid(pid) == group and inspect_process(pid) is not None:
+                return True
+    return False
 
 
 def _signal_group(group: int, number: int) -> bool:

@@ -41,6 +41,9 @@ class FakeCluster:
     def choose(self, names: Sequence[str]) -> str:
         return names[-1]
 
+    def choose_participant(self) -> str:
+        return self.choose(self.participants)
+
     async def find_leader(self) -> Leader:
         return self.leads
 

@@ -6,6 +6,8 @@ first try to the outcome.
 
 import asyncio
 import itertools
+import math
+import random
 from typing import Any, Final
 
 from raftcoord._internal.backoff import backoff
@@ -42,7 +44,7 @@ class WorkloadLoad(LoadGenerator):
     """
 
     def __init__(self, cluster: DrillCluster, history: History, process: WorkloadProcess) -> None:
-        super().__init__(cluster.clients, history, cluster.rng)
+        super().__init__(cluster.clients, history, random.Random(cluster.plan.seed))
         self.committed: list[str] = []
         self.refused = 0
         self.unfinished: dict[str, str] = {}
@@ -59,7 +61,7 @@ class WorkloadLoad(LoadGenerator):
             self.start_at_rate(self._run_request, itertools.count(), rate_per_s, IN_FLIGHT_MAX)
         )
         try:
-            await wait_until(lambda: requests.done() or self._stopped.is_set(), float("inf"))
+            await wait_until(lambda: requests.done() or self._stopped.is_set(), math.inf)
             can_finish = bool(self.committed) and not self._cluster.describe_exited_commands()
             await asyncio.wait([requests], timeout=patience_s if can_finish else RETRY_S_MAX)
         finally:
