@@ -187,6 +187,9 @@ class _DrillRunCommand(click.Command):
             formatter.write_paragraph()
             with formatter.indentation():
                 formatter.write_text(f"{each.name}: {each.summary}. Expected result: {each.claim}")
+                if each.notes:
+                    formatter.write_paragraph()
+                    formatter.write_text(each.notes)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         from raftcoord.tools.drills.options import FLAGS
@@ -209,12 +212,17 @@ def drill() -> None:
 
 
 @drill.command()
+@click.option("--faults", is_flag=True, help="List the faults that a drill's YAML file can use, instead of the drills.")
 @with_output
-def ls(output: Output) -> None:
+def ls(faults: bool, output: Output) -> None:
     """List the drills."""
     from raftcoord.tools.drills.catalog import DRILLS
+    from raftcoord.tools.drills.faults.table import FAULTS
     from raftcoord.tools.drills.options import FLAGS
 
+    if faults:
+        _print_list("faults", [{"name": name, "summary": fault.what} for name, fault in FAULTS.items()], output)
+        return
     drills = [
         {
             "name": name,
@@ -223,8 +231,12 @@ def ls(output: Output) -> None:
         }
         for name, drill in DRILLS.items()
     ]
-    width = max(map(len, DRILLS))
-    output.print_result({"drills": drills}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in drills))
+    _print_list("drills", drills, output)
+
+
+def _print_list(kind: str, rows: list[dict[str, Any]], output: Output) -> None:
+    width = max(len(row["name"]) for row in rows)
+    output.print_result({kind: rows}, "\n".join(f"{row['name']:<{width}}  {row['summary']}" for row in rows))
 
 
 def _complete_drill_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -276,7 +288,7 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
                                 payloads, or with send, the committed keys
     reset()                     optional; runs before each drill
 
-    --file runs a custom drill. Its steps run in order:
+    --file runs a custom drill, with the faults that `raftcoord drill ls --faults` lists. Its steps run in order:
 
     \b
     name: lost-majority

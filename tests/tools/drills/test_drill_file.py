@@ -1,7 +1,6 @@
 """User-defined drill files are validated strictly, and their steps run in order."""
 
 import json
-import re
 import tempfile
 from pathlib import Path
 
@@ -78,12 +77,15 @@ def test_node_independent_fault_may_follow_kill_all(fault: str) -> None:
     assert len(parse(HEAD + steps, Path("mine.yaml")).steps) == 3
 
 
-def test_docs_list_every_step_fault_and_expectation() -> None:
+def test_docs_list_every_step_and_expectation() -> None:
     table = section("Your own drill")
     assert all(f"`{kind}: " in table for kind in STEP_KINDS)
     assert all(f"{{{name}: " in table for name in EXPECTATIONS)
-    listed = re.findall(r"`([a-z-]+)`", "".join(re.findall(r"^\| (`[a-z-]+`.*?) \|", table, re.MULTILINE)))
-    assert sorted(listed) == sorted(FAULTS)
+
+
+def test_ls_lists_every_fault() -> None:
+    lines = CliRunner().invoke(main, ["drill", "ls", "--faults"]).output.splitlines()
+    assert [line.split(maxsplit=1) for line in lines] == [[name, fault.what] for name, fault in FAULTS.items()]
 
 
 def test_help_example_is_valid(tmp_path: Path) -> None:
