@@ -10,7 +10,6 @@ its arguments. The response has that number, and either ``result`` or, for a mis
 """
 
 import copy
-import importlib.machinery
 import importlib.util
 import json
 import os
@@ -59,11 +58,11 @@ class Workload:
         sys.path.insert(0, directory)
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (directory, os.environ.get("PYTHONPATH"))))
         random.seed(seed)
-        loader = importlib.machinery.SourceFileLoader(_MODULE_NAME, str(self._path))
-        spec = importlib.util.spec_from_loader(_MODULE_NAME, loader)
-        assert spec is not None
+        spec = importlib.util.spec_from_file_location(_MODULE_NAME, self._path)
+        if spec is None or spec.loader is None:
+            raise ConfigError("its name must end with .py")
         self._module = sys.modules[_MODULE_NAME] = importlib.util.module_from_spec(spec)
-        self._call("importing it", partial(loader.exec_module, self._module))
+        self._call("importing it", partial(spec.loader.exec_module, self._module))
         self._validate_functions()
         return self._read_commands()
 

@@ -51,7 +51,7 @@ class WorkloadTrial(Trial):
             yield
 
     def add_findings(self, report: DrillReport) -> DrillReport:
-        """Return ``report`` with the summary of this audit, and the list of what was not tested."""
+        """Return ``report`` with the summary of this audit, and the gaps in its coverage."""
         load = self.load
         summary = (
             f"{len(load.committed) + load.refused} requests, {len(load.committed)} committed, {load.refused} aborted; "
