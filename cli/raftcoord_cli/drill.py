@@ -42,7 +42,12 @@ _FAULT_OPTIONS: Final = (
     click.option(
         "--rate",
         type=FiniteFloatRange(0, min_open=True),
-        help="Orders per second. [default: 200; 5 for databases-services]",
+        help="Orders per second. [default: 200; 20 with --workload; 5 for databases-services]",
+    ),
+    click.option(
+        "--workload",
+        type=FILE,
+        help="A Python file with your participants, requests and invariant, to use instead of the test banks.",
     ),
 )
 _CLUSTER_OPTIONS: Final = (
@@ -182,6 +187,9 @@ class _DrillRunCommand(click.Command):
             formatter.write_paragraph()
             with formatter.indentation():
                 formatter.write_text(f"{each.name}: {each.summary}. Expected result: {each.claim}")
+                if each.notes:
+                    formatter.write_paragraph()
+                    formatter.write_text(each.notes)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         from raftcoord.tools.drills.options import FLAGS
@@ -204,12 +212,17 @@ def drill() -> None:
 
 
 @drill.command()
+@click.option("--faults", is_flag=True, help="List the faults that a drill's YAML file can use, instead of the drills.")
 @with_output
-def ls(output: Output) -> None:
+def ls(faults: bool, output: Output) -> None:
     """List the drills."""
     from raftcoord.tools.drills.catalog import DRILLS
+    from raftcoord.tools.drills.faults.table import FAULTS
     from raftcoord.tools.drills.options import FLAGS
 
+    if faults:
+        _print_list("faults", [{"name": name, "summary": fault.what} for name, fault in FAULTS.items()], output)
+        return
     drills = [
         {
             "name": name,
@@ -218,8 +231,12 @@ def ls(output: Output) -> None:
         }
         for name, drill in DRILLS.items()
     ]
-    width = max(map(len, DRILLS))
-    output.print_result({"drills": drills}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in drills))
+    _print_list("drills", drills, output)
+
+
+def _print_list(kind: str, rows: list[dict[str, Any]], output: Output) -> None:
+    width = max(len(row["name"]) for row in rows)
+    output.print_result({kind: rows}, "\n".join(f"{row['name']:<{width}}  {row['summary']}" for row in rows))
 
 
 def _complete_drill_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -260,7 +277,18 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
     On a running cluster (--cluster) the drill uses its own participants and accounts. It kills nodes only with the
     commands that you specify with --hook.
 
-    --file runs a custom drill. Its steps run in order:
+    --workload runs your own participants. Its file runs in an empty directory, with RAFTCOORD_CONFIG set, and defines:
+
+    \b
+    COMMANDS                    the command of each participant, keyed by its name
+    make_payloads()             returns the payloads of one submit
+    send(client, key)           instead of make_payloads: sends one request,
+                                and returns its Outcome, True or False
+    check_invariant(committed)  asserts that the data fits the committed
+                                payloads, or with send, the committed keys
+    reset()                     optional; runs before each drill
+
+    --file runs a custom drill, with the faults that `raftcoord drill ls --faults` lists. Its steps run in order:
 
     \b
     name: lost-majority

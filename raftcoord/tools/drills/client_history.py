@@ -94,14 +94,26 @@ class History:
     def __init__(self) -> None:
         self.attempts: dict[TxId, Order] = {}
         """The payment order for each txid, recorded before the transaction is submitted."""
+        self.keys: dict[TxId, str] = {}
+        """The key for each txid of a user's workload, recorded with its outcome."""
         self.responses: list[Told] = []
         self.committed = 0
         """Number of COMMITTED responses."""
         self.last_commit_s = -math.inf
         """Arrival time of the latest COMMITTED response."""
-        self.longest_pause_s = 0.0
-        """Longest gap between two consecutive COMMITTED responses."""
+        self.longest_pause: Interval | None = None
+        """The longest gap between two consecutive COMMITTED responses, or the longest failover if that is longer."""
         self._in_doubt: dict[TxId, None] = {}
+
+    @property
+    def longest_pause_s(self) -> float:
+        """The length of ``longest_pause``, or 0 if there is none."""
+        return 0.0 if self.longest_pause is None else self.longest_pause.end_s - self.longest_pause.start_s
+
+    def record_pause(self, pause: Interval) -> None:
+        """Record a time in which nothing new was committed."""
+        if pause.end_s - pause.start_s > self.longest_pause_s:
+            self.longest_pause = pause
 
     def record_attempt(self, txid: TxId, order: Order) -> None:
         """Record that a client is about to submit ``order`` as ``txid``."""
@@ -110,13 +122,14 @@ class History:
         self._in_doubt[txid] = None
 
     def add(self, told: Told) -> None:
-        check(told.txid in self.attempts, f"an answer for txid {told.txid}, which was never submitted")
+        is_submitted = told.txid in self.attempts or told.txid in self.keys
+        check(is_submitted, f"an answer for txid {told.txid}, which was never submitted")
         self.responses.append(told)
         if told.certainty != "unknown":
             self._in_doubt.pop(told.txid, None)
         if told.state is State.COMMITTED:
             if self.committed:
-                self.longest_pause_s = max(self.longest_pause_s, told.returned_s - self.last_commit_s)
+                self.record_pause(Interval(self.last_commit_s, told.returned_s))
             self.committed += 1
             self.last_commit_s = told.returned_s
 
@@ -148,7 +161,10 @@ class History:
                     "txid": str(told.txid),
                     "state": str(told.state) if told.state is not None else None,
                 }
-                row["order_id"] = self.attempts[told.txid].order_id
+                if told.txid in self.keys:
+                    row["key"] = self.keys[told.txid]
+                else:
+                    row["order_id"] = self.attempts[told.txid].order_id
                 file.write(json.dumps(row) + "\n")
 
 
