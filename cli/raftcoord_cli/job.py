@@ -13,7 +13,7 @@ from raftcoord_cli.options import (
     CommandGroup,
     Output,
     confirm,
-    connect,
+    connect_async,
     format_count,
     format_time,
     with_cluster,
@@ -37,7 +37,6 @@ _STATE_DESCRIPTIONS: Final = {
     "held": "held for an operator",
     "given-up": "given up",
 }
-_STATUS_TIMEOUT_S: Final = 2.0
 _SKIPPED_LINES_MAX: Final = 20
 _CHECK_PROVIDER_HINT: Final = "Check the provider's records before you do its work by hand"
 _WAIT_FOR_WORKER_HINT: Final = (
@@ -344,24 +343,23 @@ def _fetch_outcome(attempt: AttemptRow, history: RequestHistory, config: Config)
 
     The home database shows no outcome while the attempt's branch is still prepared.
     """
+    import asyncio
+
+    from raftcoord.client.key_search import UNFINISHED_REASON, UNREACHABLE_REASON, fetch_outcome
     from raftcoord.errors import Overloaded, Unavailable
-    from raftcoord.types import State
+
+    async def ask_nodes() -> AttemptRow:
+        async with connect_async(config, "txn") as client:
+            return await fetch_outcome(client, attempt)
 
     if attempt.state != "unknown":
         return attempt
-    unfinished = attempt._replace(reason="the transaction is still running, or its program exited before the commit")
     if not config.has_nodes:
-        return history.infer_failure(unfinished)
+        return history.infer_failure(attempt._replace(reason=UNFINISHED_REASON))
     try:
-        with connect(config, "txn") as client:
-            answer = client.status(attempt.txid, timeout=_STATUS_TIMEOUT_S)
+        return history.infer_failure(asyncio.run(ask_nodes()))
     except Unavailable, Overloaded:
-        return attempt._replace(reason="the cluster has no quorum, or cannot be reached")
-    if answer.state in (State.COMMITTED, State.ABORTED):
-        return attempt._replace(
-            state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
-        )
-    return history.infer_failure(unfinished)
+        return attempt._replace(reason=UNREACHABLE_REASON)
 
 
 def _format_history(key: str, history: RequestHistory) -> Iterator[str]:

@@ -1,13 +1,18 @@
 // The dashboard. It asks its node twice a second, and shows the state of all nodes, the problems and what to do about them.
 
-import { $, ask, button, fill, keep, made, nowMs, say, setClock, span, withCode } from "./page.js";
+import { openTransaction } from "./address.js";
+import { $, NoResponse, ask, button, clockTime, endSentence, fill, keep, made, nowMs, say, setClock, sleep, span, withCode } from "./page.js";
 import { add } from "./plots.js";
 import { begin } from "./transactions.js";
 
 const EVERY_MS = 500;
 const SELDOM_MS = 2000;
-let lost = 0;
-let waiting = { branches: [], rows: [], all: true };
+const HIDDEN_MS = 3000; // the title of a tab in the background stays current
+const PATIENCE_MS = 3000;
+const UNKNOWN_WAITS = { branches: [], all: false };
+let answeredMs = 0;
+let waiting = UNKNOWN_WAITS;
+let unread = []; // the parts that could not be read from the other nodes, as problems
 let damages = [];
 let known = []; // names of all participants, including those that are down
 let pages = {};
@@ -61,9 +66,9 @@ function showNeeds(needs) {
   const list = $("needs-list");
   $("needs").hidden = !needs.length;
   needs.forEach((need, place) => {
-    const parts = [made("strong", {}, ...withCode(need.what)), ...withCode(` ${need.why || ""} ${need.todo || ""} `)];
+    const parts = [made("strong", {}, need.what), ` ${need.why || ""} `, ...withCode(`${need.todo || ""} `)];
     if (need.run) parts.push(made("code", {}, need.run), " ");
-    if (need.txid) parts.push(button(need.damage ? "See the transaction" : "See the oldest", `see ${need.txid}`, () => { location.hash = need.txid; }), " ");
+    if (need.txid) parts.push(button(need.damage ? "See the transaction" : "See the oldest", `see ${need.txid}`, () => openTransaction(need.txid)), " ");
     if (need.damage) parts.push(button("Acknowledge", `acknowledge ${need.txid} ${need.damage.branch}`, () => acknowledge(need.damage)));
     keep(list.children[place] || list.appendChild(made("li")), parts);
   });
@@ -78,7 +83,7 @@ function acknowledge(damage) {
   dialog.onclose = async () => {
     if (dialog.returnValue !== "yes") return;
     try {
-      await ask("/v1/acknowledge", { txid: damage.txid, branch: damage.branch, who: $("who").value });
+      await ask("/v1/acknowledge", { body: { txid: damage.txid, branch: damage.branch, who: $("who").value } });
       await lookCloser();
     } catch (error) {
       dialog.showModal();
@@ -98,7 +103,7 @@ function acts(cluster, name) {
     holder.append(button(what, `${what} ${name}`, async (event) => {
       if (event.target.ariaDisabled) return; // "disabled" would lose the focus
       event.target.ariaDisabled = "true";
-      try { await ask("/v1/act", { what, name }); } catch (error) { say($("figures"), error.message); }
+      try { await ask("/v1/act", { body: { what, name } }); } catch (error) { say($("figures"), error.message); }
     }, `${what} ${name}`));
   }
   return holder;
@@ -107,12 +112,16 @@ function acts(cluster, name) {
 function showNodes(cluster) {
   const leader = cluster.nodes[cluster.leader];
   fill($("nodes"), Object.entries(cluster.nodes).map(([name, node]) => {
-    const shown = cluster.pages[name] ? made("a", { href: `${location.protocol}//${cluster.pages[name]}/` }, name) : name;
+    const shown = cluster.pages[name] ? linkToNode(name) : name;
     if (!node.role) return [shown, badge("down", "bad"), "–", "–", "–", "–", acts(cluster, name)];
     const behind = leader ? Math.max(0, leader.commit_index - node.applied_index) : 0;
     const style = name === cluster.leader ? "leader" : node.leader ? "" : "bad";
     return [shown, badge(node.role, style), node.term, behind, node.running, span(1000 * Math.floor(node.uptime_s)), acts(cluster, name)];
   }));
+}
+
+function linkToNode(name) {
+  return made("a", { href: `${location.protocol}//${pages[name]}/${location.search}${location.hash}` }, name);
 }
 
 function badge(text, style) {
@@ -129,7 +138,7 @@ function showParts(cluster, now) {
   };
   const row = (name, state) => {
     const late = waits[name];
-    return [name, state, late ? late.count : 0, late ? span(now - late.at_ms) : "–", acts(cluster, name)];
+    return [name, state, late?.count ?? (waiting.all ? 0 : "unknown"), late ? span(now - late.at_ms) : "–", acts(cluster, name)];
   };
   const rows = [...names].filter((name) => !cluster.resources.includes(name)).sort().map((name) => {
     const at = up.filter((node) => node.participants.includes(name)).length;
@@ -144,7 +153,7 @@ function showParts(cluster, now) {
 function showBacklog(cluster) {
   const nouns = { undos: "undo of", tasks: "task" };
   const late = cluster.problems.filter(({ work }) => nouns[work?.kind]).sort((one, other) => other.work.items - one.work.items);
-  fill($("backlog"), late.map(({ work, branches }) => [`${nouns[work.kind]} ${work.name}`, branches[0], work.items.toLocaleString("en"), span(work.age_ms), made("span", {}, ...withCode(work.last_error || "–"))]));
+  fill($("backlog"), late.map(({ work, branches }) => [`${nouns[work.kind]} ${work.name}`, branches[0], work.items.toLocaleString("en"), span(work.age_ms), work.last_error || "–"]));
   $("backlog").parentElement.hidden = !late.length;
 }
 
@@ -163,8 +172,8 @@ function showState(cluster, needs) {
 
 async function look() {
   try {
-    const cluster = await ask("/v1/cluster");
-    lost = 0;
+    const cluster = await ask("/v1/cluster", { timeoutMs: PATIENCE_MS });
+    answeredMs = Date.now();
     document.body.className = "";
     pages = cluster.pages;
     const asked = cluster.nodes[cluster.leader] || Object.values(cluster.nodes).find((node) => node.role);
@@ -172,40 +181,52 @@ async function look() {
     say($("cluster"), cluster.cluster);
     for (const head of document.querySelectorAll("th.acts")) head.hidden = !cluster.acts;
     add(cluster);
-    const needs = [...ofNodes(cluster), ...ofDamages(), ...ofBranches(cluster)];
+    const needs = [...ofNodes(cluster), ...ofDamages(), ...ofBranches(cluster), ...(cluster.leader ? unread : [])];
     showState(cluster, needs);
     showNeeds(needs);
     showBacklog(cluster);
     showNodes(cluster);
     showParts(cluster, nowMs());
   } catch (error) {
-    if (!(error instanceof TypeError || error instanceof DOMException)) console.error(error);
-    lost = lost || Date.now();
-    $("state").className = "stopped";
-    document.body.className = "old";
-    say($("sentence"), `This node has not responded since ${new Date(lost).toLocaleTimeString()}. The data below is from that time.`);
-    const others = Object.entries(pages).filter(([, at]) => at !== location.host).map(([name, at]) => made("a", { href: `${location.protocol}//${at}/` }, name));
-    keep($("figures"), others.length ? ["Open the dashboard of another node: ", ...others.flatMap((link) => [link, " "])] : [""]);
-    add(null);
+    showNoData(error);
   }
+}
+
+function showNoData(error) {
+  $("state").className = "stopped";
+  document.body.className = "old";
+  document.title = `? ${$("cluster").textContent || "no data"} – raftcoord`;
+  say($("sentence"), "The state of the cluster is unknown.");
+  const cause = error instanceof NoResponse ? "The node that serves this page does not respond." : `The request failed: ${endSentence(error.message)}`;
+  const since = answeredMs ? ` The data below is from ${clockTime(answeredMs)}.` : "";
+  const links = Object.keys(pages).filter((name) => pages[name] !== location.host).flatMap((name) => [" ", linkToNode(name)]);
+  keep($("figures"), [cause + since, ...(links.length ? [" Open the dashboard of another node:", ...links] : [])]);
+  add(null);
 }
 
 async function lookCloser() {
   // These requests cost the nodes more, so they are sent less often.
   const [late, damaged, participants] = await Promise.allSettled([ask("/v1/waiting"), ask("/v1/damages"), ask("/v1/participants")]);
-  if (late.value) waiting = late.value;
+  waiting = late.value ?? UNKNOWN_WAITS;
   if (damaged.value) damages = damaged.value.shown.filter((each) => !each.acknowledged_by);
   if (participants.value) known = participants.value.rows.map((each) => each.name);
+  unread = [["waiting transactions", late.reason], ["damaged branches", damaged.reason]]
+    .filter(([, error]) => error && !(error instanceof NoResponse && document.body.className === "old"))
+    .map(([what, error]) => ({ what: `The ${what} could not be read:`, why: endSentence(error.message) }));
 }
 
-async function repeat(work, everyMs) {
+async function repeat(work, everyMs, hiddenMs) {
+  let ranMs = -Infinity;
   for (;;) {
     const began = performance.now();
-    if (!document.hidden) await work();
-    await new Promise((go) => setTimeout(go, Math.max(100, everyMs - (performance.now() - began))));
+    if (!document.hidden || began - ranMs >= hiddenMs) {
+      ranMs = began;
+      await work();
+    }
+    await sleep(Math.max(100, everyMs - (performance.now() - began)));
   }
 }
 
 begin();
-repeat(look, EVERY_MS);
-repeat(lookCloser, SELDOM_MS);
+repeat(look, EVERY_MS, HIDDEN_MS);
+repeat(lookCloser, SELDOM_MS, 10 * HIDDEN_MS);

@@ -2,13 +2,28 @@
 
 export const $ = (id) => document.getElementById(id);
 
-export async function ask(path, body) {
+// The node that serves this page gave no response.
+export class NoResponse extends Error {}
+
+// ``signal`` cancels a request whose response is no longer needed.
+export async function ask(path, { body, signal, timeoutMs = 15000 } = {}) {
   const options = body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-  const answer = await fetch(path, { signal: AbortSignal.timeout(5000), ...options });
-  const said = (answer.headers.get("content-type") || "").includes("json") ? await answer.json() : await answer.text();
-  if (!answer.ok) throw new Error(said.message || answer.statusText);
+  const ending = AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]);
+  let answer, said;
+  try {
+    // A relative address would inherit a password in the page's address, which fetch refuses.
+    answer = await fetch(new URL(path, location.origin), { signal: ending, ...options });
+    said = (answer.headers.get("content-type") || "").includes("json") ? await answer.json() : await answer.text();
+  } catch {
+    throw new NoResponse("the node that serves this page does not respond");
+  }
+  if (!answer.ok) throw new Error(said.message || `the response has the status ${answer.status}`);
   return said;
 }
+
+export const sleep = (ms) => new Promise((go) => setTimeout(go, ms));
+export const clockTime = (ms) => new Date(ms).toLocaleTimeString();
+export const endSentence = (text) => (/[.?!]$/.test(text) ? text : `${text}.`);
 
 export function made(name, attributes = {}, ...content) {
   const element = document.createElement(name);
@@ -57,13 +72,14 @@ export function button(text, key, onclick, label) {
   return element;
 }
 
-// Splits a message into text and <code> elements. The nodes' messages enclose commands in backticks.
+// Shows the commands that our advice encloses in backticks as <code>. Never pass text that can contain a key, a reason or
+// an error: their backticks are part of the text.
 export function withCode(text) {
   return text.split(/`([^`]+)`/).map((part, place) => (place % 2 ? made("code", {}, part) : part));
 }
 
 export function say(element, text) {
-  keep(element, text ? withCode(text) : []); // a screen reader would read replaced text again
+  keep(element, text ? [text] : []); // a screen reader would read replaced text again
 }
 
 // Ages are measured with the clock of the nodes, because the browser's may be wrong.

@@ -2,11 +2,14 @@
 
 import { $, drawn, say } from "./page.js";
 
-const SAMPLES = 120;
+const SHOWN_MS = 60000;
+const GAP_MS = 4000; // a line does not join samples that are further apart
 const RATE_OVER_MS = 1000;
 const LINES = 2; // of event labels, one above the other if they are close
 const samples = [];
 const looks = [];
+let latest = null; // the last response, which outlives a gap
+let leadership = null; // the last leader that was seen, with its term
 
 const BOUNDS_MS = [0, 1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 150, 200, 300, 500, 1000, 2000, 5000, 10000];
 
@@ -24,10 +27,27 @@ function quantile(counts, share) {
   return null;
 }
 
+function listEvents(now) {
+  const last = latest, known = leadership, events = [];
+  latest = now;
+  if (now.leader) leadership = `${now.leader} ${now.term}`;
+  if (!last) return events;
+  for (const [name, node] of Object.entries(now.nodes)) {
+    const before = last.nodes[name];
+    if (before && !before.role !== !node.role) events.push(node.role ? `${name} is back` : `${name} is down`);
+  }
+  if (leadership !== known) events.push(`${now.leader} leads`);
+  else if (!now.leader && last.leader && !events.length) events.push("no leader");
+  return events;
+}
+
+const unknownSample = (at, events) => ({ at, commits: null, aborts: null, p50: null, p99: null, isComplete: false, events });
+
 function measured(now) {
-  const sample = { commits: null, aborts: null, p50: null, p99: null, events: [] };
+  const sample = unknownSample(now.at, listEvents(now));
+  if (looks.length && now.at - looks.at(-1).at > GAP_MS) looks.length = 0;
   while (looks.length > 1 && now.at - looks[1].at >= RATE_OVER_MS) looks.shift();
-  const old = looks[0], last = looks[looks.length - 1];
+  const old = looks[0];
   looks.push(now);
   if (!old) return sample;
   const pairs = Object.entries(now.nodes)
@@ -43,13 +63,8 @@ function measured(now) {
       pairs.reduce((sum, [before, node]) => sum + (node.durations[place] || 0) - (before.durations[place] || 0), 0));
     sample.p50 = quantile(counts, 0.5);
     sample.p99 = quantile(counts, 0.99);
+    sample.isComplete = pairs.length === Object.keys(now.nodes).length;
   }
-  for (const [name, node] of Object.entries(now.nodes)) {
-    const before = last.nodes[name];
-    if (before && !before.role !== !node.role) sample.events.push(node.role ? `${name} is back` : `${name} is down`);
-  }
-  if (now.leader && (now.leader !== last.leader || now.term !== last.term)) sample.events.push(`${now.leader} leads`);
-  else if (!now.leader && last.leader && !sample.events.length) sample.events.push("no leader");
   return sample;
 }
 
@@ -81,7 +96,7 @@ function plot(svg, series) {
   svg.setAttribute("viewBox", `0 0 ${width} 166`);
   const known = series.flatMap((each) => samples.map(each.value)).filter((value) => value !== null);
   const most = round(Math.max(10, ...known));
-  const x = (index) => right - ((samples.length - 1 - index) * (right - left)) / (SAMPLES - 1);
+  const x = (index) => right - ((samples.at(-1).at - samples[index].at) * (right - left)) / SHOWN_MS;
   const y = (value) => bottom - (value / most) * (bottom - top);
   const parts = [0, most / 2, most].flatMap((value) => [
     drawn("line", { x1: left, x2: right, y1: y(value), y2: y(value), class: "grid" }),
@@ -94,6 +109,7 @@ function plot(svg, series) {
     let path = "", pen = "M";
     samples.forEach((sample, index) => {
       const value = each.value(sample);
+      if (index && sample.at - samples[index - 1].at > GAP_MS) pen = "M";
       if (value === null) pen = "M";
       else { path += `${pen}${x(index).toFixed(1)},${y(value).toFixed(1)}`; pen = "L"; }
     });
@@ -112,12 +128,20 @@ function plot(svg, series) {
 
 const shown = (value, digits) => (value === null ? "–" : value.toLocaleString("en", { maximumFractionDigits: digits }));
 
+function describeLatency(sample) {
+  if (sample.commits === null) return "unknown";
+  if (sample.p50 !== null) return `now p50 ${shown(sample.p50, 0)} ms, p99 ${shown(sample.p99, 0)} ms`;
+  if (sample.commits + sample.aborts > 0) return "not measured for the transactions of the last second";
+  return `no transaction in the last second${sample.isComplete ? "" : " on the nodes that respond"}`;
+}
+
 export function add(cluster) {
-  // ``cluster`` is null if no node responds.
+  // ``cluster`` is null if the node that serves the page does not respond.
+  const at = performance.now();
+  const sample = cluster ? measured({ at, ...cluster }) : unknownSample(at, looks.length ? ["no data"] : []);
   if (!cluster) looks.length = 0;
-  const sample = measured({ at: performance.now(), nodes: {}, leader: null, ...cluster });
   samples.push(sample);
-  if (samples.length > SAMPLES) samples.shift();
+  while (at - samples[0].at > SHOWN_MS) samples.shift();
   plot($("rate"), [
     { name: "committed", style: "commits", value: (each) => each.commits },
     { name: "aborted", style: "aborts", value: (each) => each.aborts },
@@ -126,7 +150,6 @@ export function add(cluster) {
     { name: "p50", style: "p50", value: (each) => each.p50 },
     { name: "p99", style: "p99", value: (each) => each.p99 },
   ]);
-  say($("rate-now"), `now ${shown(sample.commits, 0)} committed, ${shown(sample.aborts, 0)} aborted`);
-  say($("time-now"), sample.p50 === null ? "no transaction in the last second"
-    : `now p50 ${shown(sample.p50, 0)} ms, p99 ${shown(sample.p99, 0)} ms`);
+  say($("rate-now"), sample.commits === null ? "unknown" : `now ${shown(sample.commits, 0)} committed, ${shown(sample.aborts, 0)} aborted`);
+  say($("time-now"), describeLatency(sample));
 }

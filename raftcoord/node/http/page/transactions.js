@@ -1,180 +1,271 @@
-// The list of transactions with its search, and the explanation and timeline of one transaction.
+// The list of transactions, with its search and its filter.
+//
+// A search has two parts that run side by side: the lookup of an exact key or txid, and a scan of the ledger in portions.
 
-import { $, ask, button, drawn, fill, made, nowMs, say, span, withCode } from "./page.js";
+import { openTransaction, readAddress, setSearch, watchAddress } from "./address.js";
+import { beginExplanations, showExplanation } from "./explanation.js";
+import { $, ask, button, clockTime, endSentence, fill, made, nowMs, say, span } from "./page.js";
 
 const EVERY_MS = 2000;
-const TYPING_MS = 400;
-const LANES = 12;
-const FEW = 12;
+const SEARCH_EVERY_MS = 5000;
+const SEARCH_PAUSE_FACTOR = 10; // a repeated search keeps the nodes busy for at most a tenth of the time
+const TICK_MS = 250;
+const TYPING_MS = 300;
+const KEYBOARD_PAUSE_MS = 10000;
+const FIRST_ROWS = 12;
+const MORE_ROWS = 50;
+const PORTION = 1000;
+const SCANNED = 5000;
 
-// -- the list -------------------------------------------------------------------------------------------------------
+const NO_SCAN = { rows: [], looked: 0, all: false, next: null, error: null };
+const NOTHING = {
+  "": "The ledger has no transactions.",
+  waiting: "No decided transaction has waited more than 2 s for a branch.",
+  undecided: "No undecided transaction was found on the nodes that respond.",
+  committed: "The ledger has no committed transactions.",
+  aborted: "The ledger has no aborted transactions.",
+};
 
-let asked = 0;
-let isLong = false;
+let view = null; // the search and the filter, and their results
+let typing = null;
+let isPointedAt = false;
+let keyPressedMs = 0;
+let openedTxid = "";
 
-function describeRow(row) {
-  return row.reason || (row.outstanding.length ? `waits for ${row.outstanding.join(", ")}` : "");
-}
+const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
-function shownRow(row, now) {
-  const why = describeRow(row);
-  const open = button(row.txid, row.txid, () => { location.hash = row.txid; }, `Transaction ${row.txid}: explain`);
-  open.className = "txid";
-  const state = made("span", { className: `badge ${row.state.toLowerCase()}` }, row.state.toLowerCase());
-  return [open, state, span(now - row.at_ms), row.branches.join(", ") || "–", made("span", { className: "short", title: why }, ...withCode(why || "–"))];
-}
+// -- reading --------------------------------------------------------------------------------------------------------
 
-let keyed = { text: "", rows: [], note: "" };
-let typing;
-
-async function findSubmit(key) {
-  const { txid, created_ms, gap } = await ask(`/v1/find_key?${new URLSearchParams({ key })}`);
-  if (!txid) return { gap };
-  const query = new URLSearchParams({ txid });
-  const row = await ask(`/v1/show?${query}`) || { ...await ask(`/v1/status?${query}`), at_ms: created_ms, branches: [], outstanding: [] };
-  const reason = [`key ${key}`, describeRow(row)].filter(Boolean).join(", ");
-  return { row: { ...row, key, state: row.state.toLowerCase(), reason } };
-}
-
-async function findKey() {
-  // This reads the application's database, so it runs only when the user has stopped typing or presses Enter.
-  const text = $("text").value.trim();
-  if (!text) return;
-  const [found, submit] = await Promise.all([
-    ask(`/v1/attempts?${new URLSearchParams({ text })}`).catch((error) => ({ rows: [], searched: [], silent: [], error })),
-    findSubmit(text).catch((error) => ({ error })),
-  ]);
-  if (text !== $("text").value.trim()) return;
-  const rows = found.rows.map((row) => ({
-    ...row,
-    state: { committed: "committed", failed: "aborted" }[row.state] || "unknown",
-    branches: [row.home],
-    reason: [row.key && `key ${row.key}`, row.scope && `scope ${row.scope}`, row.error].filter(Boolean).join(", ") || "–",
-  }));
-  if (submit.row) rows.unshift(submit.row);
-  const notes = [
-    submit.error && ` The keys of submits were not searched: ${submit.error.message}`,
-    submit.gap && " The ledger may lack the key of an earlier submit; see `raftcoord txn allow-keys --help`.",
-    found.searched.length && ` Looked up the exact key in ${found.searched.join(", ")}.`,
-    found.silent.length && ` The keys in ${found.silent.join(", ")} were not searched: its resolver does not respond.`,
-    found.error && ` Keys were not searched: ${found.error.message}`,
-  ];
-  keyed = { text, rows, note: notes.filter(Boolean).join("") };
-  await list();
-}
-
-async function list() {
-  const text = $("text").value.trim(), kind = $("kind").value, turn = ++asked;
-  const isWaiting = kind === "waiting";
-  let found, end = "";
+async function lookUp({ text, controller }) {
+  // Spaces around a pasted key are usually an accident, but a key can have them.
+  const texts = [...new Set([text, text.trim()])].filter(Boolean);
   try {
-    found = isWaiting ? await ask("/v1/waiting") : await ask(`/v1/search?${new URLSearchParams({ text, ...(kind && { state: kind }) })}`);
+    const found = await Promise.all(texts.map((each) => ask(`/v1/find?${new URLSearchParams({ text: each })}`, { signal: controller.signal })));
+    return { rows: found.flatMap((each) => each.rows), notes: [...new Set(found.flatMap((each) => each.notes))], complete: found.every((each) => each.complete) };
   } catch (error) {
-    if (turn === asked) say($("list-end"), `The list is not available: ${error.message}`);
-    return;
+    return { rows: [], notes: [`Keys were not searched: ${endSentence(error.message)}`], complete: false, error };
   }
-  if (turn !== asked) return; // the user has continued to type
-  const hasKeys = !isWaiting && keyed.text === text;
-  if (hasKeys) found.rows.unshift(...keyed.rows.filter((row) => (!kind || row.state === kind) && !found.rows.some((each) => each.txid === row.txid)));
-  const rows = isWaiting && text ? found.rows.filter((row) => JSON.stringify(row).toLowerCase().includes(text.toLowerCase())) : found.rows;
-  fill($("list"), rows.slice(0, isLong ? rows.length : FEW).map((row) => shownRow(row, nowMs())));
-  $("more").hidden = isLong || rows.length <= FEW;
-  $("list").hidden = !rows.length;
-  if (isWaiting) end = rows.length ? "" : "No transaction is waiting.";
-  else if (text) end = `${rows.length ? "" : "None found. "}Searched ${found.all ? "all" : "the newest"} ${found.looked.toLocaleString("en")} transactions.${hasKeys ? keyed.note : ""}`;
-  else if (!rows.length) end = "There are no transactions yet.";
-  say($("list-end"), end);
 }
 
-async function keepListed() {
-  // The list does not change while the user reads or uses it.
-  const table = $("list");
-  if (!document.hidden && !$("one").open && !table.matches(":hover") && !table.contains(document.activeElement)) await list();
-  setTimeout(keepListed, EVERY_MS);
-}
-
-// -- one transaction ------------------------------------------------------------------------------------------------
-
-let explained = "";
-
-async function explain() {
-  const txid = location.hash.slice(1).replaceAll("-", "").toLowerCase();
-  explained = txid;
-  if (!txid) { $("one").close(); return; }
-  say($("one-txid"), txid);
-  if (!$("one").open) {
-    $("one-answer").textContent = "Asking the nodes …";
-    for (const id of ["one-timeline", "one-unknown", "one-drawn"]) $(id).replaceChildren();
-    $("one-figure").hidden = true;
-    $("one").showModal();
-    $("one-title").focus();
-  }
-  let found;
+// Continues ``scan`` until it has enough rows or has looked far enough, and reports each portion.
+async function continueScan(own, scan, onPortion) {
   try {
-    found = await ask(`/v1/why?txid=${encodeURIComponent(txid)}`);
+    while (!scan.looked || (scan.next && scan.rows.length < own.rowsMax && scan.looked < own.lookedMax)) {
+      const query = new URLSearchParams({ text: own.text.trim(), limit: PORTION, ...(own.kind && { state: own.kind }), ...(scan.next && { before: scan.next }) });
+      const portion = await ask(`/v1/search?${query}`, { signal: own.controller.signal });
+      scan = { ...portion, rows: [...scan.rows, ...portion.rows], looked: scan.looked + portion.looked };
+      if (!scan.next) break;
+      onPortion(scan);
+    }
+    return scan;
   } catch (error) {
-    found = { why: error.message, state: null, timeline: [], unknown: [] };
+    return { ...scan, error };
   }
-  if (explained !== txid) return;
-  say($("one-answer"), found.why);
-  draw(found);
-  const began = found.timeline.length ? found.timeline[0].at_ms : 0;
-  $("one-timeline").replaceChildren(...found.timeline.map((moment) => {
-    const at = made("time", { title: new Date(moment.at_ms).toISOString() }, `+${span(moment.at_ms - began)}`);
-    return made("li", { className: moment.kind }, at, made("span", { className: "node" }, moment.node || "ledger"), made("span", {}, ...withCode(moment.text)));
-  }));
-  $("one-unknown").replaceChildren(...found.unknown.map((line) => made("li", {}, ...withCode(line))));
 }
 
-function draw(found) {
-  // A lane for each branch. Time is compressed: a minute of waiting takes little more room than a second.
-  const lanes = [...new Set(found.timeline.map((moment) => moment.branch).filter(Boolean))].slice(0, LANES);
-  const decided = found.timeline.find((moment) => moment.kind === "decided");
-  $("one-figure").hidden = !lanes.length;
-  if (!lanes.length) return;
-  const isOpen = lanes.some((lane) => !at(lane, "acknowledged")) && found.state !== "ABORTED";
-  const times = [...new Set([...found.timeline.map((moment) => moment.at_ms), ...(isOpen ? [nowMs()] : [])])].sort((a, b) => a - b);
-  const places = [0];
-  for (let index = 1; index < times.length; index++) places.push(places[index - 1] + 1 + Math.log2(1 + times[index] - times[index - 1]));
-  const width = Math.max(300, $("one-drawn").clientWidth), left = Math.min(130, width / 3), right = width - 16, top = 24, high = 26;
-  const x = (ms) => left + ((right - left) * places[times.indexOf(ms)]) / (places[places.length - 1] || 1);
-  const bottom = top + lanes.length * high;
-  const parts = [];
-  function at(lane, kind) { return found.timeline.find((moment) => moment.branch === lane && moment.kind === kind)?.at_ms; }
-  function bar(from, to, y, style) { parts.push(drawn("rect", { x: x(from), y: y - 5, width: Math.max(2, x(to) - x(from)), height: 10, rx: 3, class: style })); }
-  lanes.forEach((lane, index) => {
-    const y = top + index * high + high / 2;
-    const asks = at(lane, "asked"), votes = at(lane, "voted"), done = at(lane, "acknowledged");
-    const end = done ?? (found.state === "ABORTED" && decided && !at(lane, "postponed") ? decided.at_ms : times[times.length - 1]);
-    parts.push(drawn("text", { x: left - 10, y: y + 4, "text-anchor": "end" }, lane.length > 17 ? `${lane.slice(0, 16)}…` : lane));
-    parts.push(drawn("line", { x1: left, x2: right, y1: y, y2: y, class: "grid" }));
-    if (asks) bar(asks, votes ?? end, y, "asked");
-    if (votes && end > votes) bar(votes, end, y, "held");
-    if (done) parts.push(drawn("circle", { cx: x(done), cy: y, r: 6, class: "done" }));
+// Reads what the user has just asked for, and shows each part as it arrives.
+async function load(own, scan) {
+  const began = Date.now();
+  const showScan = (found) => {
+    own.scan = found;
+    render();
+  };
+  own.isLoading = true;
+  own.lookingUp ??= lookUp(own).then((found) => {
+    own.exact = found;
+    render();
   });
-  if (decided) {
-    const where = x(decided.at_ms), isLeft = where > (left + right) / 2;
-    parts.push(drawn("line", { x1: where, x2: where, y1: 6, y2: bottom, class: `decided ${found.state.toLowerCase()}` }));
-    parts.push(drawn("text", { x: where + (isLeft ? -6 : 6), y: 15, "text-anchor": isLeft ? "end" : "start", class: "strong" }, `${found.state} after ${span(decided.at_ms - times[0])}`));
+  render();
+  showScan(await continueScan(own, { ...scan, error: null }, showScan));
+  await own.lookingUp;
+  own.isLoading = false;
+  own.readMs ||= began;
+  scheduleRefresh(own, began);
+  render();
+}
+
+// Reads the same again. The rows change in one step, and stay if they cannot be read.
+async function refresh(own) {
+  const began = Date.now(), shown = own.scan;
+  own.dueMs = Infinity;
+  const [exact, scan] = await Promise.all([lookUp(own), continueScan(own, NO_SCAN, () => {})]);
+  if (own.isLoading || own.scan !== shown) return; // the user has asked for more
+  scheduleRefresh(own, began);
+  own.error = (!shown.error && scan.error) || (!own.exact.error && exact.error) || null;
+  if (!own.error && !describePause()) Object.assign(own, { exact, scan, readMs: began });
+  render();
+}
+
+function scheduleRefresh(own, beganMs) {
+  const tookMs = own.error ? 0 : Date.now() - beganMs;
+  own.dueMs = Date.now() + (own.text ? Math.max(SEARCH_EVERY_MS, SEARCH_PAUSE_FACTOR * tookMs) : EVERY_MS);
+}
+
+// Rows do not move while the user is about to choose one.
+function describePause() {
+  if ($("one").open || $("list").hidden) return "";
+  if (isPointedAt) return "the pointer is on the list";
+  return $("list").contains(document.activeElement) && Date.now() - keyPressedMs < KEYBOARD_PAUSE_MS ? "you use the list with the keyboard" : "";
+}
+
+function tick() {
+  if (!view || document.hidden) return;
+  if (!view.isLoading && Date.now() >= view.dueMs && !describePause()) refresh(view);
+  showFreshness();
+}
+
+// -- showing --------------------------------------------------------------------------------------------------------
+
+function passesFilter(row) {
+  if (view.kind === "waiting") return row.outstanding.length > 0;
+  return !view.kind || row.state.toLowerCase() === view.kind;
+}
+
+function listRows() {
+  const rows = new Map();
+  for (const row of [...(view.exact?.rows.filter(passesFilter) ?? []), ...view.scan.rows]) {
+    if (!rows.has(row.txid)) rows.set(row.txid, row);
   }
-  parts.push(drawn("text", { x: right, y: bottom + 14, "text-anchor": "end" }, `${isOpen ? "now, " : ""}+${span(times[times.length - 1] - times[0])}`));
-  $("one-drawn").setAttribute("viewBox", `0 0 ${width} ${bottom + 20}`);
-  $("one-drawn").replaceChildren(...parts);
+  return [...rows.values()];
+}
+
+function makeCells(row) {
+  const open = button(row.txid, row.txid, () => openRow(row.txid), `Transaction ${row.txid}: explain`);
+  open.className = "txid";
+  const state = row.state.toLowerCase();
+  const atMs = row.at_ms || parseInt(row.txid.slice(0, 12), 16); // without a decision, the time in the txid
+  const summary = made("span", { className: "short", title: row.summary }, row.summary || "–");
+  return [open, made("span", { className: `badge ${state}` }, state), span(nowMs() - atMs), row.involved.join(", ") || "–", summary];
+}
+
+function describeScan(rowCount) {
+  const { text, kind, scan } = view;
+  const noun = `${kind} transaction`.trim(), end = kind === "waiting" ? "oldest" : "newest";
+  if (scan.error) return `${scan.looked ? "Older transactions were not searched" : "The list is not available"}: ${endSentence(scan.error.message)}`;
+  if (scan.all && !scan.looked) return NOTHING[kind];
+  if (text.trim()) return `Searched ${scan.all ? "all" : `the ${end}`} ${count(scan.looked, noun)} for a txid, a branch or a reason.`;
+  return scan.all || scan.next || rowCount > view.rowsMax ? "" : `Only the ${end} ${count(rowCount, noun)} are listed.`;
+}
+
+function describeResult(rowCount) {
+  const { text, kind, exact, scan } = view;
+  const hidden = exact.rows.filter((row) => !passesFilter(row)).length;
+  const parts = [];
+  if (hidden) parts.push(`The filter “${kind}” hides ${count(hidden, "transaction")} with this key or txid.`);
+  else if (text && !rowCount) parts.push(exact.complete && !scan.error ? "None found." : "The search is incomplete, so a match may exist.");
+  return [...parts, describeScan(rowCount), ...exact.notes].filter(Boolean).join(" ");
+}
+
+function showFreshness() {
+  const pause = describePause(), isStale = Boolean(view.error) && !view.isLoading;
+  let text = `As of ${clockTime(view.readMs)}.`;
+  if (view.isLoading) text = view.text ? `Searching … ${view.scan.looked ? `${count(view.scan.looked, "transaction")} so far.` : ""}` : "Loading …";
+  else if (isStale) text = `This list is from ${clockTime(view.readMs)}, and cannot be refreshed: ${endSentence(view.error.message)}`;
+  else if (pause) text += ` Paused while ${pause}.`;
+  say($("list-state"), text);
+  $("list-state").classList.toggle("stale", isStale);
+  $("list").classList.toggle("old", isStale);
+}
+
+function render() {
+  if (!view) return;
+  const rows = listRows(), focused = document.activeElement;
+  const hadFocus = $("list").contains(focused) || focused === $("more");
+  fill($("list"), rows.slice(0, view.rowsMax).map(makeCells));
+  $("list").hidden = !rows.length;
+  const hasMore = rows.length > view.rowsMax || Boolean(view.scan.next);
+  $("more").hidden = view.isLoading ? focused !== $("more") : !hasMore;
+  say($("more"), view.text && rows.length <= view.rowsMax ? "Search older transactions" : "Show more");
+  say($("list-end"), view.isLoading ? "" : describeResult(rows.length));
+  showFreshness();
+  if (hadFocus && (focused !== $("more") || $("more").hidden)) focusRow(focused.dataset.key);
+}
+
+// The focus follows a transaction. If that has left the list, the focus stays near the list.
+function focusRow(txid) {
+  const found = [...$("list").querySelectorAll("button")].find((each) => each.dataset.key === txid);
+  (found ?? $($("list").hidden ? "list-end" : "list")).focus({ preventScroll: true });
+}
+
+// -- the user's actions ---------------------------------------------------------------------------------------------
+
+function openRow(txid) {
+  openedTxid = txid;
+  keyPressedMs = 0;
+  openTransaction(txid);
+}
+
+function onDialogClosed() {
+  if (openedTxid) focusRow(openedTxid);
+  openedTxid = "";
+  if (view && !view.text && view.dueMs !== Infinity) view.dueMs = 0;
+}
+
+async function showMore() {
+  const own = view, firstNew = Math.min(listRows().length, own.rowsMax);
+  if (own.isLoading) return;
+  own.rowsMax = firstNew + MORE_ROWS;
+  if (own.scan.looked >= own.lookedMax) own.lookedMax += SCANNED;
+  await load(own, own.scan);
+  const row = own === view && listRows()[firstNew];
+  if (row && [$("more"), $("list")].includes(document.activeElement)) {
+    focusRow(row.txid);
+    keyPressedMs = Date.now();
+  }
+}
+
+function onTyping() {
+  // The old rows would look like results of the new text.
+  view?.controller.abort();
+  view = null;
+  $("list").hidden = true;
+  $("more").hidden = true;
+  say($("list-end"), "");
+  say($("list-state"), "Searching …");
+  clearTimeout(typing);
+  typing = setTimeout(applyForm, TYPING_MS);
+}
+
+function applyForm() {
+  clearTimeout(typing);
+  setSearch($("text").value, $("kind").value);
+  if (!view) showList(); // the text is the same as before
+}
+
+async function onEnter(event) {
+  event.preventDefault();
+  applyForm();
+  const own = view, text = own.text.trim(), digits = text.replaceAll("-", "").toLowerCase();
+  if (!/^[0-9a-f]{32}$/.test(digits)) return;
+  await own.lookingUp;
+  const isKey = own.exact.rows.some((row) => row.key === text); // a UUID can be either
+  if (own === view && !isKey && !$("one").open) openTransaction(digits);
+}
+
+// Starts the search that the address names, unless it is already shown.
+function showList() {
+  const address = readAddress(), { text } = address, kind = Object.hasOwn(NOTHING, address.kind) ? address.kind : "";
+  if (view?.text === text && view.kind === kind) return;
+  clearTimeout(typing);
+  view?.controller.abort();
+  if ($("text").value !== text) $("text").value = text;
+  $("kind").value = kind;
+  view = { text, kind, controller: new AbortController(), rowsMax: FIRST_ROWS, lookedMax: SCANNED, scan: NO_SCAN, exact: null, readMs: 0 };
+  load(view, NO_SCAN);
 }
 
 export function begin() {
-  $("search").onsubmit = async (event) => {
-    event.preventDefault();
-    const text = $("text").value.trim().replaceAll("-", "");
-    await findKey();
-    const isKey = keyed.rows.some((row) => row.key === keyed.text); // a UUID can be either
-    if (/^[0-9a-f]{32}$/i.test(text) && !isKey) location.hash = text.toLowerCase();
-  };
-  $("text").oninput = () => { clearTimeout(typing); typing = setTimeout(findKey, TYPING_MS); list(); };
-  $("kind").onchange = list;
-  $("more").onclick = () => { isLong = true; list(); };
-  $("one").onclose = () => { if (location.hash) history.pushState(null, "", location.pathname); };
-  window.onhashchange = explain;
-  keepListed();
-  if (location.hash) explain();
+  $("search").onsubmit = onEnter;
+  $("text").oninput = onTyping;
+  $("kind").onchange = applyForm;
+  $("more").onclick = showMore;
+  $("list").onpointerenter = (event) => { isPointedAt = event.pointerType === "mouse"; };
+  $("list").onpointerleave = () => { isPointedAt = false; };
+  $("list").onkeyup = (event) => { if (event.key === "Tab") keyPressedMs = Date.now(); };
+  beginExplanations(onDialogClosed);
+  watchAddress(() => {
+    showList();
+    showExplanation();
+  });
+  setInterval(tick, TICK_MS);
 }
