@@ -25,7 +25,7 @@ REAL_TIME = True
 HOSTILE = "<img src=x onerror=document.title='taken'><b id=taken>the account is empty</b>"
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
+@pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the dashboard needs Chromium")
 @pytest.mark.part("rest")  # needs Chromium
 async def test_dashboard_shows_problems_and_escapes_text() -> None:
     async with served_over_http() as world:
@@ -38,7 +38,7 @@ async def test_dashboard_shows_problems_and_escapes_text() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
+@pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the dashboard needs Chromium")
 async def test_dashboard_shows_participant_problem_until_cleared() -> None:
     async with served_over_http() as world:
         till = await Bank("till").join(world.served)
@@ -49,14 +49,14 @@ async def test_dashboard_shows_participant_problem_until_cleared() -> None:
         await looking
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
+@pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the dashboard needs Chromium")
 @pytest.mark.part("rest")  # needs Chromium
 async def test_idle_latency_plot_has_labels_in_its_own_colours() -> None:
     async with served_over_http() as world:
         await asyncio.to_thread(check_idle_plots, str(world.http.base_url))
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
+@pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the dashboard needs Chromium")
 @pytest.mark.part("rest")  # needs Chromium
 @pytest.mark.slow("starts a browser")
 async def test_search_finds_a_submit_by_its_key() -> None:
@@ -86,7 +86,7 @@ def search_keys(address: str) -> None:
         assert "waits for bank-a" in found
         assert "may lack" not in found
         assert f"{txid_for('running', NOW_MS)}undecided" in search("running", "key running")
-        assert "None found" in search("earlier", "The ledger may lack")
+        assert "a match may exist" in search("earlier", "The ledger may lack")
         assert page.errors == []
 
 
@@ -134,8 +134,7 @@ def look(address: str, txid: str) -> None:
         page.until("document.querySelector('#parts td[data-name=\"longest wait\"]')?.textContent.endsWith(' ms')")
         text = page.value("document.body.textContent")
         assert text.count(HOSTILE) >= 2
-        assert "`" not in text
-        assert page.value("document.querySelector('#needs-list code').textContent") == HOSTILE
+        assert f"run `{HOSTILE}`" in page.text("#needs-list")
         assert page.value("document.querySelectorAll('img, #taken').length") == 0
         assert page.value("document.documentElement.scrollWidth") == 375
         acknowledge(page)

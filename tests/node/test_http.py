@@ -418,8 +418,8 @@ async def test_dashboard_loads_only_local_resources() -> None:
         assert page.headers["Content-Type"].startswith("text/html")
         assert "default-src 'none'" in page.headers["Content-Security-Policy"]
         links = re.findall(r'(?:src|href)="([^"]*)"', page.text)
-        scripts = ["/dashboard.js", "/page.js", "/plots.js", "/transactions.js"]
-        assert sorted(links) == ["/dashboard.css", *scripts, "data:,"]
+        scripts = ["/address.js", "/dashboard.js", "/explanation.js", "/page.js", "/plots.js", "/transactions.js"]
+        assert sorted(links) == sorted(["/dashboard.css", *scripts, "data:,"])
         for link in scripts:
             script = await world.http.get(link)
             assert script.headers["Content-Type"].startswith("text/javascript")

@@ -14,6 +14,7 @@ from raftcoord.api.explain import describe_abort, describe_missing_binding
 from raftcoord.api.fields import WireField
 from raftcoord.api.key_txids import SubmitKey
 from raftcoord.api.payloads import validate_text
+from raftcoord.api.undecided import NOT_LISTED, describe_progress
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.key_search import UNREACHABLE_REASON, fetch_outcome, read_submit_history
 from raftcoord.client.overdue import PAGE_SIZE, find_late_decisions
@@ -56,7 +57,7 @@ class Search(NamedTuple):
     """Search up to ``limit`` transactions for ``text`` in the txid, a branch name or the reason, newest first.
 
     To continue, pass the response's ``next`` as ``before``. The state "waiting" selects the transactions whose
-    acknowledgements are late, oldest first; it cannot be continued.
+    acknowledgements are late, oldest first; it cannot be continued. The state "undecided" asks every node.
     """
 
     text: Annotated[str, _SEARCH_TEXT_FIELD] = ""
@@ -69,9 +70,12 @@ async def scan(client: AsyncClient, request: Search) -> dict[str, Any]:
     """Return up to RESULTS_MAX matching rows.
 
     In the response, ``looked`` is the number of transactions scanned. ``all`` is true if the scan reached the end.
+    ``notes`` names what the list lacks.
     """
     if request.state == _WAITING:
         return await _scan_waiting(client, request)
+    if request.state == fields.UNDECIDED:
+        return await _scan_undecided(client, request)
     found: list[Row] = []
     looked = 0
     before = request.before
@@ -84,7 +88,7 @@ async def scan(client: AsyncClient, request: Search) -> dict[str, Any]:
         looked += count
         is_all = count == len(rows)
         before = None if is_all else rows[count - 1]["txid"]
-    return {"rows": list(map(_add_summary, found)), "looked": looked, "all": is_all, "next": before}
+    return {"rows": list(map(_add_summary, found)), "looked": looked, "all": is_all, "next": before, "notes": []}
 
 
 async def _scan_waiting(client: AsyncClient, request: Search) -> dict[str, Any]:
@@ -93,7 +97,21 @@ async def _scan_waiting(client: AsyncClient, request: Search) -> dict[str, Any]:
     rows, is_complete = await find_late_decisions(client)
     found, looked = _select_rows(rows[: request.limit], request.text, RESULTS_MAX)
     is_all = is_complete and looked == len(rows)
-    return {"rows": list(map(_add_summary, found)), "looked": looked, "all": is_all, "next": None}
+    return {"rows": list(map(_add_summary, found)), "looked": looked, "all": is_all, "next": None, "notes": []}
+
+
+async def _scan_undecided(client: AsyncClient, request: Search) -> dict[str, Any]:
+    wanted = min(request.limit, limits.ROWS_MAX)
+    rows, unknown = await client.admin.undecided_transactions(limit=wanted, before=request.before)
+    found, looked = _select_rows(rows, request.text, RESULTS_MAX)
+    is_last = looked == len(rows) < wanted
+    return {
+        "rows": list(map(_add_summary, found)),
+        "looked": looked,
+        "all": is_last and not unknown,
+        "next": None if is_last else rows[looked - 1]["txid"],
+        "notes": [*unknown, NOT_LISTED],
+    }
 
 
 def _select_rows(rows: list[Row], text: str, room: int) -> tuple[list[Row], int]:
@@ -133,8 +151,8 @@ def _add_summary(row: Row, *details: str) -> dict[str, Any]:
         parts.append(describe_abort(row))
     if row["outstanding"]:
         parts.append(f"waits for {', '.join(row['outstanding'])}")
-    if row["state"] is State.UNDECIDED:
-        parts += [f"{name}: {ballot}" for name, ballot in _get_ballots(row).items()]
+    if row["state"] is State.UNDECIDED and row.get("running"):
+        parts.append(describe_progress(row))
     return {**row, "involved": _list_involved(row), "summary": ", ".join(filter(None, parts))}
 
 

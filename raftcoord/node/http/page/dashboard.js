@@ -3,7 +3,7 @@
 import { openTransaction } from "./address.js";
 import { $, NoResponse, ask, button, clockTime, endSentence, fill, keep, made, nowMs, say, setClock, sleep, span, withCode } from "./page.js";
 import { add } from "./plots.js";
-import { begin } from "./transactions.js";
+import { begin, setHasLeader } from "./transactions.js";
 
 const EVERY_MS = 500;
 const SELDOM_MS = 2000;
@@ -44,7 +44,8 @@ function repair(cluster, name, otherwise) {
 }
 
 function ofBranches(cluster) {
-  const late = new Map(waiting.branches.map((each) => [each.branch, each]));
+  // Without a leader, no acknowledgement is recorded, so a wait shows no fault of the branch.
+  const late = new Map((cluster.leader ? waiting.branches : []).map((each) => [each.branch, each]));
   for (const damage of damages) {
     if (late.get(damage.branch)?.txid === damage.txid && late.get(damage.branch).count === 1) late.delete(damage.branch); // it is shown as damage
   }
@@ -134,7 +135,7 @@ function showParts(cluster, now) {
   const waits = Object.fromEntries(waiting.branches.map((each) => [each.branch, each]));
   const trouble = (name) => {
     const kinds = new Set(cluster.problems.filter((problem) => problem.branches.includes(name)).map((problem) => problem.kind));
-    return kinds.size ? made("span", {}, ...[...kinds].flatMap((kind) => [" ", badge(kind.replace("_", " "), "bad")]).slice(1)) : null;
+    return kinds.size ? made("span", {}, ...[...kinds].flatMap((kind) => [" ", badge(kind.replaceAll("_", " "), "bad")]).slice(1)) : null;
   };
   const row = (name, state) => {
     const late = waits[name];
@@ -181,6 +182,7 @@ async function look() {
     say($("cluster"), cluster.cluster);
     for (const head of document.querySelectorAll("th.acts")) head.hidden = !cluster.acts;
     add(cluster);
+    setHasLeader(Boolean(cluster.leader));
     const needs = [...ofNodes(cluster), ...ofDamages(), ...ofBranches(cluster), ...(cluster.leader ? unread : [])];
     showState(cluster, needs);
     showNeeds(needs);

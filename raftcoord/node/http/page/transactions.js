@@ -17,7 +17,7 @@ const MORE_ROWS = 50;
 const PORTION = 1000;
 const SCANNED = 5000;
 
-const NO_SCAN = { rows: [], looked: 0, all: false, next: null, error: null };
+const NO_SCAN = { rows: [], looked: 0, all: false, next: null, notes: [], error: null };
 const NOTHING = {
   "": "The ledger has no transactions.",
   waiting: "No decided transaction has waited more than 2 s for a branch.",
@@ -31,6 +31,7 @@ let typing = null;
 let isPointedAt = false;
 let keyPressedMs = 0;
 let openedTxid = "";
+let hasLeader = true;
 
 const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
@@ -142,9 +143,9 @@ function describeScan(rowCount) {
   const { text, kind, scan } = view;
   const noun = `${kind} transaction`.trim(), end = kind === "waiting" ? "oldest" : "newest";
   if (scan.error) return `${scan.looked ? "Older transactions were not searched" : "The list is not available"}: ${endSentence(scan.error.message)}`;
-  if (scan.all && !scan.looked) return NOTHING[kind];
-  if (text.trim()) return `Searched ${scan.all ? "all" : `the ${end}`} ${count(scan.looked, noun)} for a txid, a branch or a reason.`;
-  return scan.all || scan.next || rowCount > view.rowsMax ? "" : `Only the ${end} ${count(rowCount, noun)} are listed.`;
+  if (!scan.looked) return NOTHING[kind];
+  if (text.trim()) return `Searched ${scan.all ? "all" : scan.next || kind === "waiting" ? `the ${end}` : "the known"} ${count(scan.looked, noun)} for a txid, a branch or a reason.`;
+  return kind === "waiting" && !scan.all && rowCount <= view.rowsMax ? `Only the oldest ${count(rowCount, noun)} are listed.` : "";
 }
 
 function describeResult(rowCount) {
@@ -153,7 +154,8 @@ function describeResult(rowCount) {
   const parts = [];
   if (hidden) parts.push(`The filter “${kind}” hides ${count(hidden, "transaction")} with this key or txid.`);
   else if (text && !rowCount) parts.push(exact.complete && !scan.error ? "None found." : "The search is incomplete, so a match may exist.");
-  return [...parts, describeScan(rowCount), ...exact.notes].filter(Boolean).join(" ");
+  const noLeader = hasLeader ? "" : "There is no leader, so this list may be out of date, and a branch that it waits for may have finished.";
+  return [...parts, describeScan(rowCount), ...scan.notes, ...exact.notes, noLeader].filter(Boolean).join(" ");
 }
 
 function showFreshness() {
@@ -252,6 +254,12 @@ function showList() {
   $("kind").value = kind;
   view = { text, kind, controller: new AbortController(), rowsMax: FIRST_ROWS, lookedMax: SCANNED, scan: NO_SCAN, exact: null, readMs: 0 };
   load(view, NO_SCAN);
+}
+
+export function setHasLeader(value) {
+  if (value === hasLeader) return;
+  hasLeader = value;
+  render();
 }
 
 export function begin() {
