@@ -38,7 +38,7 @@ class Browser:
     def open(self, address: str, width: int = 1180, height: int = 800, *, dark: bool = False, token: str = "") -> Self:
         """Open ``address`` on a screen of this size, instead of the previous page.
 
-        With a ``token``, the browser accepts the server's certificate, and enters the token when it is asked to sign in.
+        With a ``token``, the browser accepts the server's certificate, and signs in with the token when it is asked.
         """
         self.close_page()
         self._target = self.call("Target.createTarget", url="about:blank")["targetId"]

@@ -1,3 +1,5 @@
+"""One browser for all tests of this folder."""
+
 from collections.abc import Iterator
 
 import pytest

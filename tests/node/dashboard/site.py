@@ -16,6 +16,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import Branch, TxId
+from tests.support.paths import program_environment
 from tests.support.until import until
 
 PAYMENT = {"alice": -100, "bob": 100}
@@ -52,7 +53,8 @@ class Site(ExitStack):
             self.callback(self.cluster.kill, name)
         for name in set(accounts) - self._accounts.keys():
             command = [sys.executable, "-P", str(Path(__file__).with_name("account.py")), name]
-            self._accounts[name] = self.enter_context(subprocess.Popen(command, cwd=self.directory))
+            environment = program_environment() | {"RAFTCOORD_CONFIG": "cluster.yaml"}
+            self._accounts[name] = self.enter_context(subprocess.Popen(command, cwd=self.directory, env=environment))
             self.callback(self._accounts[name].kill)
 
         def is_ready(status: Any) -> bool:

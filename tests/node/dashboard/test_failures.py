@@ -88,7 +88,7 @@ def test_lost_majority_is_not_blamed_on_participants(page: Browser, site: Site) 
     assert "bob" not in problems
 
 
-@pytest.mark.parametrize("fault", ["pause", "kill"])
+@pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.nightly)])
 def test_lost_node_makes_everything_unknown(page: Browser, site: Site, fault: str) -> None:
     txid = site.client.submit(PAYMENT, wait="completed").txid
     if site.client.admin.node_info("n1")["role"] == "leader":  # its loss would cause a real election
@@ -98,7 +98,7 @@ def test_lost_node_makes_everything_unknown(page: Browser, site: Site, fault: st
     page.open(f"{site.url}/#{txid}")
     page.wait_for_text("#one-answer", "Committed")
     page.wait_for_text("#list", str(txid))
-    page.wait_for_text("#rate-now", "now")
+    page.wait_for_text("#rate-now", "committed")
     term = site.client.admin.node_info("n2")["term"]
     began_ms = page.value("performance.now()")
     getattr(site.cluster, fault)("n1")
@@ -117,7 +117,7 @@ def test_lost_node_makes_everything_unknown(page: Browser, site: Site, fault: st
     lost_ms = page.value("performance.now()") - began_ms
     site.start("alice", "bob")
     page.wait_for_text("#sentence", "The cluster is healthy")
-    page.wait_for_text("#rate-now", "now")
+    page.wait_for_text("#rate-now", "committed")
     page.until("document.querySelector('#one-stale').hidden")
     assert ("leads" in page.text("#rate")) == (site.client.admin.node_info("n2")["term"] != term)
     assert measure_gap_ms(page) >= lost_ms - 1000
