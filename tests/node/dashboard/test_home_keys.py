@@ -32,6 +32,7 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     url = request.getfixturevalue(request.param).create_database(f"dashboard_{secrets.token_hex(4)}")
     with Site(tmp_path_factory.mktemp("site"), nodes=1, resources={"orders": url}) as made:
         made.start("alice")
+        Shell(made.config).json("resource", "init", "orders")
         made.client.run(order, key=KEY, wait="completed")
         made.callback(made.cluster.resolver.kill)
         made.cluster.start_resolver()
