@@ -10,6 +10,8 @@ pytest.importorskip("starlette")
 pytest.importorskip("prometheus_client")
 
 from raftcoord import AsyncClient, txid_for
+from raftcoord.api import operations
+from raftcoord.api.explain import explain_transaction
 from raftcoord.api.key_txids import compute_key_digest
 from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.core.ledger import Ledger
@@ -81,7 +83,7 @@ async def test_undecided_transaction_is_listed_with_its_votes() -> None:
         txid = new_txid()
         paying = asyncio.create_task(world.post("submit", txid=str(txid), payloads={"alice": 1, "bob": 1}))
 
-        async def has_votes() -> bool:
+        async def has_votes() -> Any:
             (row,) = (await get(world, "search", state="undecided", text="bob"))["rows"]
             return row["txid"] == str(txid) and "alice: asked, bob: yes" in row["summary"]
 
@@ -126,6 +128,19 @@ async def test_find_says_what_it_could_not_search() -> None:
         found = await get(world, "find", text="rent")
         assert not found["complete"]
         assert "because the cluster was upgraded" in found["notes"][0]
+
+
+async def test_participant_is_not_blamed_without_a_leader() -> None:
+    async with served_over_http() as world:
+        bob = await Bank("bob", commit=SILENCE).join(world.served)
+        txid = new_txid()
+        await world.post("submit", txid=str(txid), payloads={"bob": 1})
+        await bob.hears("commit", txid)
+        async with AsyncClient([NodeAddress("127.0.0.1", world.served.node.client_port)]) as client:
+            trace = await client.ask(operations.TRACE, txid)
+    assert "Check its log" in explain_transaction(txid, {"n1": trace}, None).about("bob")
+    without_leader = explain_transaction(txid, {"n1": trace._replace(leaders=[])}, None)
+    assert "it may have finished, but there is no leader" in without_leader.about("bob")
 
 
 async def test_invalid_searches_are_refused() -> None:

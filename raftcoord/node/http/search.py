@@ -1,6 +1,6 @@
 """The dashboard's two ways to find transactions: a scan of the ledger, and the lookup of an exact key or txid.
 
-Both return the ledger's rows with a ``summary``, and report what they did not search.
+Both return the ledger's rows with a ``summary``, and report the limits of their search.
 """
 
 import asyncio

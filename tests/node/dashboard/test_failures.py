@@ -1,4 +1,4 @@
-"""While participants or nodes fail, the page stays current, blames what has failed, and says what it does not know."""
+"""While participants or nodes fail, the page names the cause, and marks old or missing data."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -33,8 +33,12 @@ def site(_shared_site: Site) -> Site:
 
 def test_open_dialog_shows_that_transaction_has_finished(page: Browser, site: Site) -> None:
     txid = site.pay_and_lose_bob()
-    page.open(f"{site.url}/#{txid}")
+    page.open(f"{site.url}/#{txid}", width=390)
     page.wait_for_text("#one-answer", "not connected to any node. Start it")
+    assert page.value(
+        "(drawn => (box => box.x >= 0 && box.x + box.width <= drawn.viewBox.baseVal.width)"
+        "(drawn.querySelector('.strong').getBBox()))(document.querySelector('#one-drawn'))"
+    ), "the label of the decision is cut off"
     site.start("bob")
     page.wait_for_text("#one-answer", "All 2 branches have carried it out")
     assert "bob has carried it out" in page.text("#one-timeline")

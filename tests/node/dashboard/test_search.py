@@ -1,4 +1,4 @@
-"""The list of transactions: what it finds, what it says when it is empty, and its address and keyboard."""
+"""The list of transactions: its search results, its notes, its address and its keyboard use."""
 
 import asyncio
 from collections.abc import Iterator
@@ -111,7 +111,7 @@ def test_typing_starts_one_scan_and_shows_its_progress(page: Browser, site: Site
         "for (const letter of 'the oldest') { text.value += letter; text.dispatchEvent(new Event('input')); }"
     )
     assert page.text("#list") == ""
-    page.wait_for_text("#list-end", "None found. Searched the newest 5,000 transactions")
+    page.wait_for_text("#list-end", "None found. Searched the newest 5,000 decided transactions")
     assert "Searching … 2,000 transactions so far." in page.value("states")
     texts = {each.partition("text=")[2].partition("&")[0] for each in page.requests if "/v1/search" in each}
     assert texts == {"", "the+oldest"}

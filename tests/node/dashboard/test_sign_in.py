@@ -34,6 +34,7 @@ def test_observer_signs_in_and_finds_key(page: Browser, tmp_path: Path) -> None:
     try:
         with Client.from_config(config) as client:
             bound = until(lambda: client.ask(operations.BIND_KEY, compute_key_digest("rent").hex()))
+            assert bound.created_ms is not None
             txid = client.decide(txid_for("rent", bound.created_ms), ABORT, reason="too late").txid
         page.open(f"{url}/?search=rent", token=token)
         page.wait_for_text("#sentence", "The cluster is healthy")

@@ -5,8 +5,9 @@ import { $, ask, clockTime, drawn, endSentence, keep, made, nowMs, say, sleep, s
 
 const EVERY_MS = 2000;
 const LANES = 12;
+const LETTER_WIDTH = 7.2; // of the bold label, in pixels
 
-let following = null; // the txid in the dialog, and the controller that ends its requests
+let following = null; // the txid in the dialog, its latest explanation, and the controller that ends its requests
 
 // Opens, changes or closes the dialog, so that it matches the address.
 export function showExplanation() {
@@ -53,6 +54,7 @@ function showStale(text) {
 }
 
 function show(found) {
+  following.found = found;
   showStale("");
   say($("one-answer"), found.why);
   draw(found);
@@ -91,9 +93,10 @@ function draw(found) {
     if (done) parts.push(drawn("circle", { cx: x(done), cy: y, r: 6, class: "done" }));
   });
   if (decided) {
-    const where = x(decided.at_ms), isLeft = where > (left + right) / 2;
+    const where = x(decided.at_ms), label = `${found.state} after ${span(decided.at_ms - times[0])}`;
+    const isLeft = where + 6 + label.length * LETTER_WIDTH > width;
     parts.push(drawn("line", { x1: where, x2: where, y1: 6, y2: bottom, class: `decided ${found.state.toLowerCase()}` }));
-    parts.push(drawn("text", { x: where + (isLeft ? -6 : 6), y: 15, "text-anchor": isLeft ? "end" : "start", class: "strong" }, `${found.state} after ${span(decided.at_ms - times[0])}`));
+    parts.push(drawn("text", { x: where + (isLeft ? -6 : 6), y: 15, "text-anchor": isLeft ? "end" : "start", class: "strong" }, label));
   }
   parts.push(drawn("text", { x: right, y: bottom + 14, "text-anchor": "end" }, `${isOpen ? "now, " : ""}+${span(times[times.length - 1] - times[0])}`));
   $("one-drawn").setAttribute("viewBox", `0 0 ${width} ${bottom + 20}`);
@@ -102,6 +105,7 @@ function draw(found) {
 
 // ``onClosed`` runs after the dialog has closed, whether by its button, by Escape or by Back.
 export function beginExplanations(onClosed) {
+  window.onresize = () => { if (following?.found) draw(following.found); };
   $("one").onclose = () => {
     if ($("one").open) return; // the event arrives late, and another transaction is already shown
     if (following) {

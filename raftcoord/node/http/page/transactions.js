@@ -19,7 +19,7 @@ const SCANNED = 5000;
 
 const NO_SCAN = { rows: [], looked: 0, all: false, next: null, notes: [], error: null };
 const NOTHING = {
-  "": "The ledger has no transactions.",
+  "": "The ledger has no decided transactions. It omits commits that involve no node.",
   waiting: "No decided transaction has waited more than 2 s for a branch.",
   undecided: "No undecided transaction was found on the nodes that respond.",
   committed: "The ledger has no committed transactions.",
@@ -141,7 +141,7 @@ function makeCells(row) {
 
 function describeScan(rowCount) {
   const { text, kind, scan } = view;
-  const noun = `${kind} transaction`.trim(), end = kind === "waiting" ? "oldest" : "newest";
+  const noun = `${kind || "decided"} transaction`, end = kind === "waiting" ? "oldest" : "newest";
   if (scan.error) return `${scan.looked ? "Older transactions were not searched" : "The list is not available"}: ${endSentence(scan.error.message)}`;
   if (!scan.looked) return NOTHING[kind];
   if (text.trim()) return `Searched ${scan.all ? "all" : scan.next || kind === "waiting" ? `the ${end}` : "the known"} ${count(scan.looked, noun)} for a txid, a branch or a reason.`;
