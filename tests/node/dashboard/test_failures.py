@@ -80,7 +80,7 @@ def test_lost_majority_is_not_blamed_on_participants(page: Browser, site: Site) 
     with site.blocking("alice", "confirm"), site.blocking("bob", "confirm"):
         txid = site.client.submit(PAYMENT).txid
         until(lambda: "got the outcome" in site.get("why", txid=txid)["why"])
-        until(lambda: site.get("show", txid=txid))
+        until(lambda: site.get("show", txid=txid)["state"] == "COMMITTED")  # n1 must have the decision
         site.cluster.kill("n2")
         site.cluster.kill("n3")
     page.open(f"{site.url}/?show=waiting#{txid}")
