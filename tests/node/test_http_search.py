@@ -13,10 +13,12 @@ from raftcoord import AsyncClient, txid_for
 from raftcoord.api import operations
 from raftcoord.api.explain import explain_transaction
 from raftcoord.api.key_txids import compute_key_digest
+from raftcoord.api.tracing import Leadership
 from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.key_times import KeyGap
 from raftcoord.core.tables.version import NEWEST
+from raftcoord.errors import Unavailable
 from raftcoord.node.http import search
 from raftcoord.types import Verdict
 from tests.node.http_port import World, served_over_http
@@ -139,8 +141,10 @@ async def test_participant_is_not_blamed_without_a_leader() -> None:
         async with AsyncClient([NodeAddress("127.0.0.1", world.served.node.client_port)]) as client:
             trace = await client.ask(operations.TRACE, txid)
     assert "Check its log" in explain_transaction(txid, {"n1": trace}, None).about("bob")
-    without_leader = explain_transaction(txid, {"n1": trace._replace(leaders=[])}, None)
-    assert "it may have finished, but there is no leader" in without_leader.about("bob")
+    for leader in ("", "n2"):
+        follower = trace._replace(leaders=[Leadership(NOW_MS, leader, 1)])
+        why = explain_transaction(txid, {"n1": follower, "n2": Unavailable("down")}, None)
+        assert "it may have finished, but there is no leader" in why.about("bob")
 
 
 async def test_invalid_searches_are_refused() -> None:
