@@ -10,7 +10,7 @@ from raftcoord.api.explain import Why
 from raftcoord.api.key_txids import SubmitKey
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.deadlines import TIMEOUT_S
-from raftcoord.errors import LOST_KEY_ADVICE, AbortCause, Overloaded, Unavailable
+from raftcoord.errors import LOST_KEY_ADVICE, AbortCause, Overloaded, RaftcoordError, Unavailable
 from raftcoord.steps.history import AttemptRow
 from raftcoord.types import Answer, State, TxId
 
@@ -33,6 +33,10 @@ class SubmitHistory(NamedTuple):
 
     attempts: list[SubmitAttempt]
     advice: str
+    forgotten: TxId | None = None
+    """The attempt at which the search has ended, because the nodes do not have its outcome."""
+    error: RaftcoordError | None = None
+    """Why the attempt after the last one could not be read."""
 
 
 class ExplainedSubmit(NamedTuple):
@@ -59,14 +63,15 @@ async def read_submit_history(client: AsyncClient, key: SubmitKey, timeout_s: fl
     answer = await client.status(key.txid(0), timeout=timeout_s)
     attempts = [await describe(answer)]
     if answer.state is State.FORGOTTEN:
-        return SubmitHistory(attempts, f"The nodes cannot tell whether the key has committed. {LOST_KEY_ADVICE}.")
+        advice = f"The nodes cannot tell whether the key has committed. {LOST_KEY_ADVICE}."
+        return SubmitHistory(attempts, advice, forgotten=answer.txid)
     advice = ""
     try:
         while answer.cause not in (None, AbortCause.VOTED_NO):
             following = await client.status(key.txid(len(attempts)), timeout=timeout_s)
             if following.state is State.FORGOTTEN:
                 advice = f"The nodes cannot tell whether a later attempt has committed. {LOST_KEY_ADVICE}."
-                break
+                return SubmitHistory(attempts, advice, forgotten=following.txid)
             if following.state is State.UNDECIDED and not (await client.admin.why(following.txid)).timeline:
                 if answer.cause.retryable:
                     advice = "This abort is temporary. To finish the request, submit it again with the same key."
@@ -75,12 +80,13 @@ async def read_submit_history(client: AsyncClient, key: SubmitKey, timeout_s: fl
             attempts.append(await describe(answer))
     except (Unavailable, Overloaded) as error:
         advice = f"A later attempt may have committed. The nodes could not be asked: {error}."
+        return SubmitHistory(attempts, advice, error=error)
     return SubmitHistory(attempts, advice)
 
 
 async def explain_submit(client: AsyncClient, key: SubmitKey) -> ExplainedSubmit:
     """Explain the key's latest attempt."""
-    attempts, advice = await read_submit_history(client, key)
+    attempts, advice, *_ = await read_submit_history(client, key)
     why = await client.admin.why(attempts[-1].txid)
     if attempts[-1].state is State.FORGOTTEN:  # the usual advice concerns only this attempt
         why = why._replace(sentences=[advice])
