@@ -34,6 +34,7 @@ from raftcoord import (
     Unavailable,
     testing,
 )
+from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.testing.one_node import OneNodeCluster
 
@@ -191,6 +192,29 @@ def test_serve_aborts_the_undecided_call_of_the_replaced_participant(tmp_path: P
         with pytest.raises(raftcoord.Aborted):
             call_and_replace()
         assert client.submit({"bank": [{"op": "set", "key": "bob", "amount": 5}]})
+
+
+def test_call_commits_after_its_participant_is_served_again_with_the_same_store(tmp_path: Path) -> None:
+    confirmed = []
+
+    class Seats(DatabaseParticipant):
+        def reserve(self, db: Any, seat: Any) -> None:
+            pass
+
+        def confirm(self, db: Any, seat: Any) -> None:
+            confirmed.append(seat)
+
+        def cancel(self, db: Any, seat: Any) -> None:
+            pass
+
+    url = f"sqlite:///{tmp_path}/seats.db"
+    with testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(lambda: Seats("seats", url), "seats")
+        with client.transaction() as tx:
+            tx.call("seats", "A1")
+            cluster.serve(lambda: Seats("seats", url), "seats")
+        cluster.settle()
+    assert confirmed == ["A1"]
 
 
 def test_requests_raise_unavailable_while_cluster_is_unreachable(
