@@ -3,13 +3,19 @@
 The command cannot be expected to watch the pipe of ``daemon.parent_pipe``. A shell outside the group does that for it,
 and kills the group when this process ends, even after a kill -9 or while the group is paused.
 
+On Linux, signals also reach the descendants that have left the group, such as the children of honcho or a server that
+pg_ctl has started. The command adopts its orphans, so they remain its descendants for as long as it runs.
+
 Linux and macOS. The methods block; call them from a thread, not from an event loop.
 """
 
+import ctypes
 import os
 import signal
 import subprocess
-from collections.abc import Mapping, Sequence
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -27,9 +33,13 @@ _OUTPUT_LINES_MAX: Final = 20
 _OUTPUT_BYTES_MAX: Final = 16 << 10
 _LINE_LENGTH_MAX: Final = 1_000
 
+_PR_SET_CHILD_SUBREAPER: Final = 36
+_PRCTL: Final = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
+"""It is loaded at import, because a threaded process must not load anything between fork and exec."""
+
 
 class ProcessGroup:
-    """A command and its descendants, except those that leave its process group.
+    """A command and its descendants.
 
     Args:
         what: The command's label in error messages.
@@ -69,6 +79,7 @@ class ProcessGroup:
                     env=self._environment,
                     pass_fds=pass_fds,
                     start_new_session=True,
+                    preexec_fn=_adopt_orphans,
                 )
             except OSError as error:
                 raise ConfigError(
@@ -113,36 +124,66 @@ class ProcessGroup:
         child = self._child
         if child is None:
             return
-        _signal_group(child.pid, signal.SIGKILL)
+        _signal_group(child.pid, signal.SIGSTOP)  # a launcher must not start further processes
+        groups = _signal_descendants(child.pid, signal.SIGKILL)
         self._child = None
         if self._watchdog is not None:
             self._watchdog.kill()
             self._watchdog.wait()
         child.wait()
-        wait_until(lambda: not _has_live_member(child.pid), _EXIT_TIMEOUT_S)
+        wait_until(lambda: not _has_live_member(groups), _EXIT_TIMEOUT_S)
 
     def pause(self) -> None:
         """Suspend the whole group with SIGSTOP."""
         if self._child is not None:
-            _signal_group(self._child.pid, signal.SIGSTOP)
+            _signal_descendants(self._child.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
         """Resume the whole group with SIGCONT."""
         if self._child is not None:
-            _signal_group(self._child.pid, signal.SIGCONT)
+            _signal_descendants(self._child.pid, signal.SIGCONT)
 
 
-def _has_live_member(group: int) -> bool:
-    """Return whether a process of the group has not exited. Zombies do not count, because init may reap them late."""
-    if not _signal_group(group, 0):
+def _adopt_orphans() -> None:
+    if _PRCTL is not None:
+        _PRCTL(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def _iter_processes() -> Iterator[tuple[int, int, int]]:
+    """Yield the pid, the parent and the group of each process in /proc."""
+    for path in Path("/proc").glob("[0-9]*"):
+        try:
+            stat = (path / "stat").read_bytes()
+        except OSError:  # it has exited
+            continue
+        _, parent, group, *_ = stat.rpartition(b")")[2].split()
+        yield int(path.name), int(parent), int(group)
+
+
+def _signal_descendants(leader: int, number: int) -> set[int]:
+    """Send a signal to the groups of ``leader`` and of its descendants, and return those groups."""
+    children: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+    for pid, parent, group in _iter_processes():
+        children[parent].append((pid, group))
+    groups = {leader}
+    parents = [leader]
+    while parents:
+        for pid, group in children.pop(parents.pop(), ()):
+            if group > 0:  # a process that is being reaped has none
+                groups.add(group)
+            parents.append(pid)
+    for group in groups:
+        _signal_group(group, number)
+    return groups
+
+
+def _has_live_member(groups: Collection[int]) -> bool:
+    """Return whether a process of the groups has not exited. Zombies do not count, because init may reap them late."""
+    if not any(_signal_group(group, 0) for group in groups):
         return False
     if not Path("/proc/self/stat").exists():
         return True
-    for pid in (int(each.name) for each in Path("/proc").iterdir() if each.name.isdecimal()):
-        with suppress(OSError):
-            if os.getpgid(pid) == group and inspect_process(pid) is not None:
-                return True
-    return False
+    return any(group in groups and inspect_process(pid) is not None for pid, _, group in _iter_processes())
 
 
 def _signal_group(group: int, number: int) -> bool:

@@ -85,3 +85,20 @@ time.sleep(60)
 def test_missing_program_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="the server did not start: no-such-server: No such file"):
         make_group(tmp_path, ["no-such-server"]).start()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="descendants are found in /proc")
+@pytest.mark.parametrize("ending", ["wait", "true"], ids=["launcher", "daemon"])
+def test_signals_reach_a_worker_in_another_session(tmp_path: Path, ending: str) -> None:
+    worker_script = "echo $$ > pid.new; mv pid.new worker.pid; exec sleep 20"
+    group = make_group(tmp_path, ["sh", "-c", f"(setsid sh -c '{worker_script}' & {ending}); exec sleep 20"])
+    group.start()
+    try:
+        worker = read_worker_pid(tmp_path)
+        group.pause()
+        assert wait_until(lambda: is_paused(worker), TIMEOUT_S / 5)
+        group.resume()
+        assert wait_until(lambda: not is_paused(worker), TIMEOUT_S)
+    finally:
+        group.kill()
+    assert inspect_process(worker) is None
