@@ -45,6 +45,9 @@ from raftcoord.types import Branch, NodeName, State, TxId, Verdict
 
 RESOLVER: Final = "resolver"
 
+_OUTAGE_PROBE_S: Final = 0.3
+"""How long to wait for a response from a participant that a fault should have stopped."""
+
 READY_TIMEOUT_S: Final = 30.0
 """Timeout for electing a leader and connecting every bank to every node."""
 
@@ -154,6 +157,9 @@ class DrillCluster:
         """The processes of the SQLite participants, or the commands of a user's workload."""
         self.participant_faults: Counter[str] = Counter()
         """How often ``choose_participant`` has returned each name."""
+        self.missed_participants: set[str] = set()
+        """The participants that still responded while their command was killed or paused."""
+        self._command_exits: list[str] = []
         self._running: set[str] = set()
         self._paused: set[str] = set()
 
@@ -286,8 +292,19 @@ class DrillCluster:
             await asyncio.to_thread(self._processes.kill, name)
         elif name in self.databases.servers:
             await asyncio.to_thread(self.databases.servers[name].kill)
+        elif name in self._commands:
+            self._command_exits += self._describe_exits([name])
+            await asyncio.to_thread(self._commands[name].kill)
+            await self._check_outage(name)
         else:
             await asyncio.to_thread((self.local.resolver if name == RESOLVER else self._find_process(name)).kill)
+
+    async def _check_outage(self, name: str) -> None:
+        """Record whether a user's participant still responds, for example because it runs in a container."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_OUTAGE_PROBE_S):
+                if await self._ask_prepared_count(name) is not None:
+                    self.missed_participants.add(name)
 
     async def start(self, name: str, *, wait_ready: bool = True) -> None:
         """Start or restart the named process, keeping its data.
@@ -339,7 +356,10 @@ class DrillCluster:
                 f"participant {name} has not connected within {READY_TIMEOUT_S:g} s. {hint}{command.describe_output()}"
             )
         if ending := command.describe_exit():
-            raise ConfigError(f"participant {name} did not start: its command {ending}. {command.describe_output()}")
+            raise ConfigError(
+                f"participant {name} did not start: its command {ending}. A command must stay in the foreground, and "
+                f"needs absolute paths, because it runs in a new directory. {command.describe_output()}"
+            )
 
     async def stop(self, name: str) -> float:
         """Stop a node with SIGTERM and return the seconds it took to exit."""
@@ -362,6 +382,8 @@ class DrillCluster:
             await asyncio.to_thread(self._processes.resume, name)
             self._paused.discard(name)
         else:
+            if name in self._commands:
+                await self._check_outage(name)
             await asyncio.to_thread(self._find_process(name).resume)
 
     async def refuses_to_start(self, name: str, because: str) -> bool:
@@ -436,10 +458,13 @@ class DrillCluster:
 
     def describe_exited_commands(self) -> list[str]:
         """Return a message for each of a user's commands that has ended without being killed by a fault."""
+        return [*self._command_exits, *self._describe_exits(self._commands)]
+
+    def _describe_exits(self, names: Iterable[str]) -> list[str]:
         return [
-            f"the command of {name} {ending}. {command.describe_output()}"
-            for name, command in self._commands.items()
-            if (ending := command.describe_exit())
+            f"the command of {name} {ending}. {self._commands[name].describe_output()}"
+            for name in names
+            if (ending := self._commands[name].describe_exit())
         ]
 
     async def wait_for_exit(self, name: str, seconds: float) -> bool:

@@ -200,3 +200,70 @@ def test_ctrl_c_audits_and_leaves_no_process(project: Path) -> None:
             drill.kill()
     assert "the invariant holds" in output.splitlines()[-1]
     assert list_running(project) == [False] * 3
+
+
+@pytest.mark.slow("it starts a node and two participants")
+def test_raised_refusal_is_an_outcome_and_is_not_repeated(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trial, "SETTLE_TIMEOUT_S", 5)
+    refusing = """
+tried = set()
+pay = send
+def send(client, key):
+    is_first = key not in tried
+    tried.add(key)
+    if key.endswith("-0") and is_first:  # an endpoint need not store a refusal, so a repeat can succeed
+        return False
+    if key.endswith("-1"):
+        with client.transaction() as tx:
+            tx.call("alice", -5000)
+    return pay(client, key)
+"""
+    append(project / "drill.py", SAGA + refusing)
+    code, report = run_short_drill()
+    assert (code, report["figures"]["aborted"]) == (0, 2), report
+
+
+@pytest.mark.slow("it starts a node and two participants")
+def test_async_send_uses_the_drills_cluster_despite_loaded_settings(project: Path) -> None:
+    settings = "import os\nos.environ.update(RAFTCOORD_URL='none', RAFTCOORD_CONFIG='other.yaml')\n"
+    append(
+        project / "drill.py", settings + SAGA.replace("def send", "async def send").replace("return", "return await")
+    )
+    code, output = run("--file", "short.yaml")
+    assert code == 0, output
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["kill-participant", "pause-participant"])
+def test_fault_that_misses_the_participant_is_named_as_not_tested(project: Path, fault: str) -> None:
+    elsewhere = """
+import subprocess
+SERVERS = COMMANDS
+COMMANDS = dict.fromkeys(SERVERS, ["sleep", "60"])  # like the client of a container engine
+def reset():
+    for words in SERVERS.values():
+        subprocess.Popen(words)
+"""
+    append(project / "drill.py", elsewhere)
+    append(project / "short.yaml", 2 * KILL_STEPS.replace("kill-participant", fault))
+    report = run_short_drill()[1]
+    assert report["verdict"].endswith("; not tested: an outage of alice and bob"), report
+
+
+@pytest.mark.nightly
+def test_crash_is_reported_although_a_fault_restarts_the_command(project: Path) -> None:
+    crashing = """
+import pathlib
+SERVER = '"$@" & until rm "crash-$0" 2> /dev/null; do sleep 0.05; done; exit 7'
+COMMANDS = {name: ["sh", "-c", SERVER, name, *words] for name, words in COMMANDS.items()}
+make_next = make_payloads
+victims = list(COMMANDS)
+def make_payloads():
+    while victims:
+        pathlib.Path(f"crash-{victims.pop()}").touch()
+    return make_next()
+"""
+    append(project / "drill.py", crashing)
+    append(project / "short.yaml", 2 * KILL_STEPS)
+    code, output = run("--file", "short.yaml")
+    assert (code, "the command of alice exited with code 7" in output) == (6, True), output

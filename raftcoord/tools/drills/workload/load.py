@@ -94,7 +94,9 @@ class WorkloadLoad(LoadGenerator):
                 returned_s = now_s()  # the log position is from the lookup, which is therefore part of the call
             self.history.keys[txid] = key
             self.history.add(Told(txid, number, "submit", called_s, returned_s, "known", state, reason, term, index))
-            if number % DUPLICATE_INTERVAL == 0:
+            # Only a submit or saga must keep a refusal. After client.run or an endpoint, a repeat can succeed.
+            is_kept = outcome["committed"] or "txid" in outcome
+            if is_kept and number % DUPLICATE_INTERVAL == 0:
                 await self._send_duplicate(key, number, outcome)
         finally:
             self.in_flight -= 1

@@ -27,9 +27,7 @@ CALL_TIMEOUT_S: Final = 300.0
 _PROGRAM: Final = "raftcoord.tools.drills.workload.program"
 _RESPONSE_BYTES_MAX: Final = 64 << 20
 _EXIT_TIMEOUT_S: Final = 1.0
-_UNINHERITED: Final = frozenset(
-    (environment.URL, environment.RESOURCES, CREDENTIALS_ENV_VAR, logs.FILE_VARIABLE, "PYTHONOPTIMIZE")
-)
+_UNINHERITED: Final = frozenset((environment.RESOURCES, CREDENTIALS_ENV_VAR, logs.FILE_VARIABLE, "PYTHONOPTIMIZE"))
 """Variables that can refer to a real cluster, and the one that would remove the invariant's assertions."""
 
 
@@ -111,7 +109,8 @@ def _make_environment(config: Path, scripts: Path) -> dict[str, str]:
         if variables.get(name):
             entries = variables[name].split(os.pathsep)
             variables[name] = os.pathsep.join(str(Path(entry).absolute()) for entry in entries)
-    return variables | {environment.CONFIG: str(config), "PYTHONUNBUFFERED": "1"}
+    # An empty URL counts as unset, but load_dotenv() does not replace it.
+    return variables | {environment.CONFIG: str(config), environment.URL: "", "PYTHONUNBUFFERED": "1"}
 
 
 def validate_workload(path: Path) -> None:

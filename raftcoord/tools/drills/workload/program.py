@@ -11,6 +11,7 @@ its arguments. The response has that number, and either ``result`` or, for a mis
 
 import copy
 import importlib.util
+import inspect
 import json
 import os
 import random
@@ -27,8 +28,19 @@ from typing import Any, Final
 from raftcoord._internal import user_code
 from raftcoord._internal.env import wall_ms
 from raftcoord.api import environment
+from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
-from raftcoord.errors import ConfigError, ForgottenTxid, FutureTxid, KeyReused, LocalProtocolError, RaftcoordError
+from raftcoord.errors import (
+    Aborted,
+    ConfigError,
+    Declined,
+    ForgottenTxid,
+    FutureTxid,
+    KeyReused,
+    LocalProtocolError,
+    RaftcoordError,
+    Refused,
+)
 from raftcoord.types import Outcome, validate_name
 
 _MODULE_NAME: Final = "raftcoord_workload"
@@ -48,7 +60,8 @@ class Workload:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._module = ModuleType(_MODULE_NAME)
-        self._clients: list[Client] = []
+        self._clients: list[Client | AsyncClient] = []
+        self._cluster_variables = {name: os.environ[name] for name in (environment.CONFIG, environment.URL)}
         self._submits: dict[str, tuple[Any, int]] = {}
         """The payloads and the creation time of each key, if the file has ``make_payloads``."""
 
@@ -68,8 +81,9 @@ class Workload:
 
     def reset(self, prefer: str) -> dict[str, str]:
         """Call ``reset`` if the file has it, and return the environment for the commands."""
-        config = os.environ[environment.CONFIG]
-        self._clients = [Client.from_config(config, name="drill", prefer=prefer) for _ in range(_CLIENTS)]
+        config = self._cluster_variables[environment.CONFIG]
+        kind = AsyncClient if inspect.iscoroutinefunction(getattr(self._module, "send", None)) else Client
+        self._clients = [kind.from_config(config, name="drill", prefer=prefer) for _ in range(_CLIENTS)]
         if hasattr(self._module, "reset"):
             self._call("reset()", self._module.reset)
         return dict(os.environ)
@@ -86,9 +100,13 @@ class Workload:
         try:
             if key in self._submits:
                 payloads, created_ms = self._submits[key]
-                outcome = client.submit(payloads, key=key, created_ms=created_ms)
+                outcome = user_code.call(client.submit, payloads, key=key, created_ms=created_ms)
             else:
                 outcome = user_code.call(self._module.send, client, key)
+        except (Aborted, Declined, Refused) as error:
+            if not isinstance(error, Refused) and error.cause.retryable:
+                return {"failure": self._describe(error)}
+            return {"committed": False, "reason": self._describe(error)}
         except KeyReused as error:
             raise ConfigError(
                 "send() must send the same request each time that it gets the same key. Draw its random values from "
@@ -127,6 +145,8 @@ class Workload:
         except BaseException as error:
             traceback.print_exception(error)
             raise ConfigError(f"{what} failed: {self._describe(error)}") from None
+        finally:
+            os.environ.update(self._cluster_variables)  # the file may have loaded the settings of a real cluster
 
     def _describe(self, error: BaseException) -> str:
         """Return an exception's message, and the last line of the workload file that led to it."""

@@ -81,6 +81,11 @@ class WorkloadTrial(Trial):
                 f"{len(load.unrecorded)} requests have no transaction under their key. Pass the key unchanged to "
                 "submit or saga, or return the Outcome from send()"
             )
+        if missed := sorted(self.cluster.missed_participants):
+            gaps[f"an outage of {' and '.join(missed)}"] = (
+                "an instance still responded after its command was killed or paused. Faults do not reach a container, "
+                "or an instance that the workload file imports or starts"
+            )
         spared = [name for name in self.cluster.participants if name not in self.cluster.participant_faults]
         if self.cluster.participant_faults and spared:
             gaps[f"a fault of {' and '.join(spared)}"] = "the drill had too few rounds"
