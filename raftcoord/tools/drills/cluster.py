@@ -45,6 +45,7 @@ from raftcoord.types import Branch, NodeName, State, TxId, Verdict
 
 RESOLVER: Final = "resolver"
 
+_LISTING_TIMEOUT_S: Final = 10.0
 _OUTAGE_PROBE_S: Final = 0.3
 """How long to wait for a response from a participant that a fault should have stopped."""
 
@@ -160,6 +161,7 @@ class DrillCluster:
         self.missed_participants: set[str] = set()
         """The participants that still responded while their command was killed or paused."""
         self._command_exits: list[str] = []
+        self._listing_problems: dict[str, str] = {}
         self._running: set[str] = set()
         self._paused: set[str] = set()
 
@@ -567,7 +569,19 @@ class DrillCluster:
                 response = await self.links[NodeName(node)].request(operation.method, request)
                 if "total" in response:
                     return int(response["total"])
+                if "problem" in response:
+                    self._listing_problems[name] = response["problem"]
         return None
+
+    async def check_branches_are_listed(self, name: str) -> None:
+        """Raise ConfigError unless a user's participant lists its prepared branches, which the audit waits for."""
+
+        async def is_listed() -> bool:
+            return await self._ask_prepared_count(name) is not None
+
+        if not await wait_until(is_listed, _LISTING_TIMEOUT_S):
+            problem = self._listing_problems.get(name, "it does not respond")
+            raise ConfigError(f"the drill cannot list the prepared branches of participant {name}: {problem}")
 
     async def wait_until_unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
         """Wait until none of ``txids`` is prepared in any database.

@@ -267,3 +267,11 @@ def make_payloads():
     append(project / "short.yaml", 2 * KILL_STEPS)
     code, output = run("--file", "short.yaml")
     assert (code, "the command of alice exited with code 7" in output) == (6, True), output
+
+
+@pytest.mark.nightly
+def test_participant_that_cannot_list_its_branches_is_refused_before_the_load(project: Path) -> None:
+    account = project / "account.py"
+    account.write_text(account.read_text().replace("name = sys", "Account._list_for_operator = None\nname = sys"))
+    code, output = run("--file", "short.yaml")
+    assert (code, "branches of participant alice: it cannot read its store" in output) == (2, True), output

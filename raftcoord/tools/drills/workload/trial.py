@@ -47,6 +47,8 @@ class WorkloadTrial(Trial):
             async with asyncio.TaskGroup() as starts:
                 for name in commands:
                     starts.create_task(cluster.start(name))
+            for name in commands:
+                await cluster.check_branches_are_listed(name)
             self._began_s = self._loop.time()
             yield
 
