@@ -47,6 +47,8 @@ class WorkloadTrial(Trial):
             async with asyncio.TaskGroup() as starts:
                 for name in commands:
                     starts.create_task(cluster.start(name))
+            for name in commands:
+                await cluster.check_branches_are_listed(name)
             self._began_s = self._loop.time()
             yield
 
@@ -80,6 +82,11 @@ class WorkloadTrial(Trial):
             gaps["the nodes' ledgers"] = (
                 f"{len(load.unrecorded)} requests have no transaction under their key. Pass the key unchanged to "
                 "submit or saga, or return the Outcome from send()"
+            )
+        if missed := sorted(self.cluster.missed_participants):
+            gaps[f"an outage of {' and '.join(missed)}"] = (
+                "an instance still responded after its command was killed or paused. Faults do not reach a container, "
+                "or an instance that the workload file imports or starts"
             )
         spared = [name for name in self.cluster.participants if name not in self.cluster.participant_faults]
         if self.cluster.participant_faults and spared:
