@@ -64,6 +64,8 @@ def prepared(store: str, txid: str | None, limit: int, config: Config | None, ou
     notes = [f"Some outcomes are unknown: {problem}"] if problem and page.rows else []
     if not all(row.is_known for row in page.rows):
         notes.append(MISSING_PAYLOAD_NOTE)
+    if page.trouble:
+        notes.append(f"The list may be incomplete, because an instance cannot reach its store: {page.trouble}")
     if page.clusters > 1:
         notes.append(f"No node responded, so the list covers all {page.clusters} clusters that {name} serves.")
     if output.as_json:
@@ -72,7 +74,7 @@ def prepared(store: str, txid: str | None, limit: int, config: Config | None, ou
         return
     for row, outcome in zip(page.rows, outcomes, strict=True):
         click.echo(_format_branch(row, outcome))
-    if not page.rows:
+    if not page.rows and not page.trouble:
         click.echo(f"{sanitize_line(name)} has no prepared branch{'' if only is None else f' of {only}'}")
     if page.left_out:
         more = format_count(page.left_out, "more prepared branch is", "more prepared branches are")
@@ -98,7 +100,7 @@ async def _ask_instance(
     from raftcoord.admin.prepared import OutcomeReader, fetch_prepared, fetch_registration
     from raftcoord.errors import Unavailable
 
-    advice = f"To read the participant's store directly, run: raftcoord participant prepared {name}=URL"
+    advice = f"If it uses SQL, Redis or MongoDB, read its store with: raftcoord participant prepared {name}=URL"
     if config is None:
         raise Unavailable(f"no node could be asked. {advice}")
     async with connect_async(config, "participant") as client:
@@ -106,7 +108,7 @@ async def _ask_instance(
             page = await fetch_prepared(client, name, limit, txid)
             registration = await fetch_registration(client)
         except Unavailable as error:
-            raise Unavailable(f"{error}. `raftcoord participant ls` shows the names. {advice}") from None
+            raise Unavailable(f"{error}. {advice}") from None
         reader = OutcomeReader(client, registration.list_aliases(name))
         return page, await reader.read_all([row.txid for row in page.rows]), reader.problem
 

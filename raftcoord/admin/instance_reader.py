@@ -52,6 +52,8 @@ class InstanceReader:
         self._instances = 1
         self._problems: dict[int, str] = {}
         """Why each failed instance has returned nothing, keyed by its number."""
+        self.trouble = ""
+        """Why the results may lack branches, or ""."""
 
     async def list_txids(self, limit: int) -> tuple[list[TxId], int]:
         """Return the lowest ``limit`` txids that are prepared, and the number of further ones."""
@@ -72,12 +74,17 @@ class InstanceReader:
         """Return the contents of those of ``txids`` that are prepared."""
         found: dict[TxId, Contents] = {}
         instance = await self._read_into(found, txids, 0)
-        while (missing := [txid for txid in found if not found[txid].is_known]) and self._can_ask(instance + 1):
+        while (missing := self._list_missing(found, txids)) and self._can_ask(instance + 1):
             try:
                 instance = await self._read_into(found, missing, instance + 1)
             except Unavailable:  # the branches are listed without their payloads
                 break
         return found
+
+    def _list_missing(self, found: dict[TxId, Contents], txids: Sequence[TxId]) -> list[TxId]:
+        """Return the txids for which another instance may have more."""
+        candidates = txids if self.trouble else found
+        return [txid for txid in candidates if txid not in found or not found[txid].is_known]
 
     async def _read_into(self, found: dict[TxId, Contents], txids: Sequence[TxId], instance: int) -> int:
         """Read from the first instance that responds, beginning with the number ``instance``, and return its number."""
@@ -89,10 +96,10 @@ class InstanceReader:
             if not isinstance(branches, list) or not branches:
                 raise UnreadableAnswer(page)
             for txid, branch in zip(asked, branches, strict=False):
-                if branch is None:
-                    found.pop(txid, None)
-                else:
+                if branch is not None:
                     found[txid] = _decode(branch)
+                elif "trouble" not in page:
+                    found.pop(txid, None)
             done += len(branches)
         return instance
 
@@ -118,6 +125,7 @@ class InstanceReader:
                 if "problem" in response:
                     self._problems[instance] = str(response["problem"])
                 elif instance < self._instances:
+                    self.trouble = str(response.get("trouble", self.trouble))
                     return instance, response
             instance += 1
         if not self._problems:

@@ -16,7 +16,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.admin.doctor.branch_readers import AccountsReader, Unreadable
 from raftcoord.admin.doctor.participant_reader import ParticipantReader, ParticipantSource
 from raftcoord.admin.doctor.stores.interface import Owner, StoredRow, Unreachable
-from raftcoord.admin.instance_reader import InstanceReader
+from raftcoord.admin.instance_reader import InstanceReader, NotConnected
 from raftcoord.admin.stored_values import plain_as_json
 from raftcoord.api.answers import Row
 from raftcoord.client.asynchronous import AsyncClient
@@ -53,11 +53,15 @@ class PreparedRow(NamedTuple):
 
 
 class PreparedPage(NamedTuple):
-    """The oldest prepared branches, the number of further ones, and the number of clusters that were read."""
+    """The oldest prepared branches, the number of further ones, and the number of clusters that were read.
+
+    ``trouble`` is the reason why branches may be missing, or "".
+    """
 
     rows: list[PreparedRow]
     left_out: int
     clusters: int
+    trouble: str = ""
 
 
 class BranchOutcome(NamedTuple):
@@ -79,12 +83,25 @@ async def fetch_registration(client: AsyncClient) -> Registration:
 
 
 async def fetch_prepared(client: AsyncClient, name: str, limit: int, txid: TxId | None) -> PreparedPage:
-    """Like ``read_prepared``, but ask a running instance. Raises Unavailable if none responds."""
+    """Like ``read_prepared``, but ask a running instance. Raises Unavailable if none responds.
+
+    Raises ConfigError if the cluster has no such participant.
+    """
     reader = InstanceReader(client, name)
-    txids, left_out = await reader.list_txids(limit) if txid is None else ([txid], 0)
+    try:
+        txids, left_out = await reader.list_txids(limit) if txid is None else ([txid], 0)
+        contents = await reader.read(txids)
+    except NotConnected:
+        _check_registered(name, await fetch_registration(client))
+        raise
     now_ms = wall_ms()
-    rows = [PreparedRow(each, max(0, now_ms - each.ms), *found) for each, found in (await reader.read(txids)).items()]
-    return PreparedPage(rows, left_out, 1)
+    rows = [PreparedRow(each, max(0, now_ms - each.ms), *found) for each, found in sorted(contents.items())]
+    return PreparedPage(rows, left_out, 1, reader.trouble)
+
+
+def _check_registered(name: str, registration: Registration) -> None:
+    if registration.cluster and name not in registration.identities:
+        raise ConfigError(f"the cluster has no participant {name!r}; pass a name that `raftcoord participant ls` shows")
 
 
 def read_prepared(
@@ -112,8 +129,7 @@ def _open_reader(name: str, source: ParticipantSource, registration: Registratio
             raise ConfigError(f"{path} does not exist; pass the URL that the participant uses, with an absolute path")
     if not isinstance(source, Path):
         return _StoreReader(source, registration.cluster, identity)
-    if registration.cluster and name not in registration.identities:
-        raise ConfigError(f"the cluster has no participant {name!r}; pass a name that `raftcoord participant ls` shows")
+    _check_registered(name, registration)
     if not source.is_file():
         raise ConfigError(
             f"{source} is not a file; pass the URL of the participant's database, or the file of `participant run`"

@@ -5,6 +5,7 @@ node/inspection.py and participants/inspection.py implement the two sides.
 
 Each response has ``instances``, the number of instances that are connected to the node. Unless the selected one does
 not exist, it also has either that instance's result, or ``problem`` with the reason why there is none.
+A result with ``trouble`` comes from an instance that cannot reach its store, and may lack branches.
 """
 
 from typing import Annotated, Final, NamedTuple

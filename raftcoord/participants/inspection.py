@@ -88,7 +88,8 @@ class Inspector:
     def _list(self, after: Sequence[TxId]) -> dict[str, Any]:
         bound = max(after, default=b"")
         txids = [txid for txid in self._participant._list_for_operator() if txid > bound]
-        return {"total": len(txids), "txids": [str(txid) for txid in heapq.nsmallest(LISTED_MAX, txids)]}
+        lowest = [str(txid) for txid in heapq.nsmallest(LISTED_MAX, txids)]
+        return self._add_trouble({"total": len(txids), "txids": lowest})
 
     def _read(self, txids: Sequence[TxId]) -> dict[str, Any]:
         read: Callable[[TxId], bytes | None] = self._read_stored
@@ -103,7 +104,13 @@ class Inspector:
             if branches and (size > _RESPONSE_BYTES_MAX or monotonic() > until):
                 break
             branches.append(branch)
-        return {"branches": branches}
+        return self._add_trouble({"branches": branches})
+
+    def _add_trouble(self, result: dict[str, Any]) -> dict[str, Any]:
+        """Mark a result that may be outdated. During an outage, ``prepared`` can return the last known txids."""
+        if not self._participant._can_return_payloads and (trouble := self._participant.state_trouble()):
+            return result | {"trouble": sanitize_error(trouble)}
+        return result
 
     def _read_stored(self, txid: TxId) -> bytes | None:
         branch = self._participant._read_for_operator(txid)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 from click.testing import CliRunner, Result
@@ -173,7 +174,18 @@ def test_restarted_custom_participant_says_that_it_lacks_the_payload(cluster: On
     assert "The payload of shop is not known" in run("txn", "why", txid).stdout
 
 
+def test_wrong_name_is_not_reported_as_an_outage(cluster: OneNodeCluster) -> None:
+    error = run("participant", "prepared", "shpo", code=2).stderr
+    assert "the cluster has no participant 'shpo'" in error
+    assert "=URL" not in error
+
+
 def test_participant_that_is_down_is_read_with_its_url(cluster: OneNodeCluster) -> None:
+    cluster.serve(lambda: Custom(set()), "shop")
+    _, running = cluster._served.pop("shop")
+    running.get_loop().call_soon_threadsafe(running.cancel)
+    admin = cluster.client().admin
+    until(lambda: not admin.participants()[0].sessions)
     assert "raftcoord participant prepared shop=URL" in run("participant", "prepared", "shop", code=5).stderr
 
 
@@ -210,3 +222,19 @@ def test_http_service_has_its_payload_in_the_instance_that_voted(cluster: OneNod
         until(lambda: not read("participant", "prepared", "stock")["branches"])
     finally:
         service.stop()
+
+
+def test_list_from_an_instance_without_its_service_is_marked(cluster: OneNodeCluster, tmp_path: Path) -> None:
+    service = ShopService(tmp_path / "stock.db", protocol="HTTP/1.0")
+    try:
+        cluster.serve(service.url, "stock")
+        assert read("participant", "prepared", "stock")["notes"] == []
+        by_another_instance = {"txid": str(TxId.new()), "payload": {"name": "tea", "amount": 1}}
+        urlopen(f"{service.url}/prepare", json.dumps(by_another_instance).encode()).close()
+    finally:
+        service.stop()
+
+    for arguments in (), ("--txid", by_another_instance["txid"]):
+        text = run("participant", "prepared", "stock", *arguments).stdout
+        assert "has no prepared branch" not in text
+        assert "may be incomplete" in text
