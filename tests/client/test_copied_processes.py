@@ -8,6 +8,7 @@ import logging
 import os
 import socket
 import sqlite3
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,7 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.steps.states import new_lease
 from tests.support.new_process import NewProcess
+from tests.support.until import until
 
 pytestmark = pytest.mark.usefixtures("client")  # it waits for the shared node's first election
 
@@ -92,6 +94,8 @@ def list_repeated_ids(is_warm: bool) -> list[str]:
     uuid7.wall_ms = lambda: now_ms
     if is_warm:
         place_order()
+        # A snapshot keeps all threads, but this fork drops them with the locks that they hold.
+        until(lambda: threading.active_count() == 1, "the client's threads have ended")
     one, other = in_copies(place_order)
     assert len(one) == 5, one
     return sorted(name for name in one if one[name] == other[name])

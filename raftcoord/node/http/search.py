@@ -219,7 +219,8 @@ async def _find_submit(client: AsyncClient, key: str) -> _Found:
     except RaftcoordError as error:
         return _Found([], [f"The keys of submits were not searched: {error}."], is_complete=False)
     notes = [history.advice] if history.advice else []
-    return _Found([_add_summary(row, f"key {key}") | {"key": key} for row in rows], notes)
+    is_complete = history.error is None and history.forgotten is None
+    return _Found([_add_summary(row, f"key {key}") | {"key": key} for row in rows], notes, is_complete=is_complete)
 
 
 async def _find_in_homes(client: AsyncClient, text: str, resources: Collection[str]) -> _Found:
