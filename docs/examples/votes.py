@@ -1,5 +1,5 @@
 """Two-phase commit as ZooKeeper's recipe has it: each site writes its vote, and a coordinator watches. See
-docs/reference/outcomes.md.
+docs/reference/transactions.md.
 
 RAFTCOORD_CONFIG=cluster.yaml python votes.py paris=ready tokyo=ready quito=full
 """

@@ -32,7 +32,7 @@ REPLICATED = {
 }
 """The limits that the replicated state depends on.
 
-To change one: docs/internals/architecture.md, "change what a replicated command does".
+To change one: docs/development/architecture.md, "change what a replicated command does".
 """
 
 

@@ -1,4 +1,4 @@
-"""A participant sends mail as "Publish from a participant" in docs/reference/outbox.md describes."""
+"""A participant sends mail as "Publish from a participant" in docs/guides/outbox.md describes."""
 
 import json
 import os

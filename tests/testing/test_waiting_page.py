@@ -1,4 +1,4 @@
-"""The programs in docs/reference/outcomes.md that wait for outcomes."""
+"""The programs in docs/reference/transactions.md that wait for outcomes."""
 
 from collections.abc import Iterator
 from typing import Any

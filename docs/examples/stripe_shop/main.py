@@ -1,4 +1,4 @@
-"""A shop with FastAPI, SQLModel and Stripe. docs/guides/stripe.md shows how to run it."""
+"""A shop with FastAPI, SQLModel and Stripe. docs/guides/payments.md shows how to run it."""
 
 import os
 from contextlib import asynccontextmanager

@@ -23,7 +23,7 @@ class RedisSite:
         self.server = server
         self.url = server.url
         self.reader_url = server.url.replace("//", f"//audit:{PASSWORD}@")
-        (command,) = re.findall(r"`(ACL SETUSER audit .*?)`", (ROOT / "docs/reference/redis.md").read_text())
+        (command,) = re.findall(r"`(ACL SETUSER audit .*?)`", (ROOT / "docs/guides/redis.md").read_text())
         server.db.execute_command(*command.replace("PASSWORD", PASSWORD).split())
 
     def dump(self) -> dict[str, Any]:
