@@ -12,8 +12,12 @@ from pathlib import Path
 from urllib.parse import urlsplit, urlunsplit
 
 LINK = re.compile(r"(!?)(\[[^\]]*\])\((?![a-z]+:|#)([^)]+)\)")
-INSTALL_FROM_CLONE = "`pip install '.[fast,http]'` from the clone,"
-INSTALL_FROM_INDEX = "`pip install 'raftcoord[fast,http]'`"
+INSTALL_FROM_INDEX = {
+    "Install raftcoord from a clone:": "Install raftcoord:",
+    "pip install '.[fast,http]'": "pip install 'raftcoord[fast,http]'",
+    "the tests in the clone:": "the tests in a clone of the repository:",
+}
+"""The README's phrases that assume a clone, with their replacements."""
 
 
 def web_address(repository: str) -> str:
@@ -52,7 +56,9 @@ Issues = "{address}/issues"
 
 def main(sources: Path, address: str, version: str) -> None:
     readme, project = sources / "README.md", sources / "pyproject.toml"
-    text = readme.read_text(encoding="utf-8").replace(INSTALL_FROM_CLONE, INSTALL_FROM_INDEX)
+    text = readme.read_text(encoding="utf-8")
+    for phrase, replacement in INSTALL_FROM_INDEX.items():
+        text = text.replace(phrase, replacement)
     if address:
         text = with_absolute_links(text, address, version)
         project.write_text(project.read_text(encoding="utf-8") + urls(address, version), encoding="utf-8")

@@ -22,6 +22,8 @@ _LABELLED_FENCE = re.compile(r"^( *```\w+) .+$", re.MULTILINE)
 _LANGUAGES = {".mjs": "js", ".yml": "yaml", ".service": "ini"}
 _CHANGELOG = "CHANGELOG.md"
 """The search leaves out this page, because it would rank it above the current instructions."""
+_README_BOOST = 3
+"""Ranks the README's "Install and run" above the other headings that have this word."""
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -53,6 +55,8 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     if page.file.src_uri == _CHANGELOG:
         page.meta["search"] = {"exclude": True}
+    elif page.file.src_uri == _site_path(README):
+        page.meta["search"] = {"boost": _README_BOOST}
     return markdown if page.file.generated_by else _adapt(markdown, DOCS / page.file.src_uri)
 
 

@@ -174,9 +174,9 @@ def test_released_readme_links_to_the_repository(tmp_path: Path) -> None:
 def test_released_readme_installs_the_package_by_name(address: str, tmp_path: Path) -> None:
     run("cp", "README.md", "pyproject.toml", tmp_path, cwd=ROOT)
     run(sys.executable, "scripts/link_release.py", tmp_path, address, "1.2", cwd=ROOT)
-    commands = re.findall(r"pip install [^`]+", (tmp_path / "README.md").read_text(encoding="utf-8"))
-    assert commands == ["pip install 'raftcoord[fast,http]'"]
-    assert "from the clone" not in (tmp_path / "README.md").read_text(encoding="utf-8")
+    readme = (tmp_path / "README.md").read_text(encoding="utf-8")
+    assert re.findall(r"pip install [^`\n]+", readme) == ["pip install 'raftcoord[fast,http]'"]
+    assert not re.search("from (a|the) clone|in the clone", readme)
 
 
 @pytest.mark.nightly

@@ -104,3 +104,13 @@ def test_site_is_searchable_and_fits_a_phone(address: str) -> None:
         page.until("!!document.querySelector('.md-search-result a[href*=\"redis\"]')")
         assert [each for each in page.requests if not each.startswith((address, "data:", "about:"))] == []
         assert page.errors == []
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the site's search needs Chromium")
+def test_search_for_install_finds_the_readme_first(address: str) -> None:
+    first_result = "document.querySelector('.md-search-result__item a')?.pathname"
+    with browser() as opened:
+        page = opened.open(f"{address}?q=install")
+        page.until(first_result)
+        assert page.value(first_result) == "/index.html"
