@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 
 import pytest
 import yaml
@@ -12,6 +13,7 @@ from tests.deploy.kubernetes import Kubernetes
 from tests.deploy.rendering import render_chart
 from tests.deploy.sandbox import Mount, Site
 from tests.support.pages import block
+from tests.support.paths import ROOT
 
 
 def test_chart_issues_the_certificate_that_the_deployment_mounts() -> None:
@@ -26,7 +28,7 @@ def test_chart_issues_the_certificate_that_the_deployment_mounts() -> None:
 @pytest.mark.cluster
 def test_participant_pods_commit_after_a_rollout(site: Site) -> None:
     code = site.volume("bank")
-    (code / "bank.py").write_text(block("python bank.py"))
+    shutil.copy(ROOT / "docs/examples/bank.py", code)
     cluster = Kubernetes(site, Mount(code, "/opt/bank"))
     server = DatabaseServer("postgresql")
     site.stack.callback(server.stop)

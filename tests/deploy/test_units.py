@@ -73,7 +73,11 @@ def test_systemd_deployment_recovers_crashed_order(site: Site, application: Appl
     application.write_secrets(site.directory, RAFTCOORD_URL="raftcoord://n1", **variables)
     config = CLUSTER.replace("ADDRESS", site.address("n1")).replace("SERVER", server)
     (site.directory / "cluster.yaml").write_text(config)
-    commands = [*block("sh host1 host2 host3", "useradd").splitlines(), *documented_commands("systemd")]
+    commands = [
+        *block("sh host1 host2 host3", "useradd").splitlines(),
+        *documented_commands("Deploy the application"),
+        *documented_commands("Run a separate resolver"),
+    ]
     installs = "\n".join(line for line in commands if line.startswith("install "))
     installs = re.sub(r"(?<=-o )\w+", lambda found: str(users[found[0]]), installs)
     installs = re.sub(r" (?=client\.|node\.|revoked|tokens)", " certs/", installs)
@@ -82,7 +86,7 @@ def test_systemd_deployment_recovers_crashed_order(site: Site, application: Appl
 
     units = ("raftcoord-node@", "raftcoord-resolver", "raftcoord-worker", "shop")
     node, resolver, worker, web = (start(site, name, users, application.code) for name in units)
-    application.migrate(web, "systemd")
+    application.migrate(web, "Deploy the application")
     application.check_orders(web)
     backups = site.volume("raftcoord-backups")
     application.check_backup(backups, lambda: start(site, "raftcoord-backup", users, application.code))

@@ -7,6 +7,7 @@ with an empty one, write its name to ``NEW_DIRECTORY/replace``. Ctrl-C or SIGTER
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -25,10 +26,12 @@ from tests.deploy.sandbox import skip_without
 from tests.networks.empty_hosts import EmptyHosts
 from tests.networks.machines import Machines, skip_without_machines
 from tests.support.pages import section
+from tests.support.paths import ROOT
 from tests.support.until import until
 
 HOSTS = ("host1", "host2", "host3", "host4", "host5")
 ACCOUNTS = ("alice", "bob")
+BANK = ROOT / "docs/examples/bank.py"
 AS_CALLER = "RAFTCOORD_URL=raftcoord://host1,host2,host3 RAFTCOORD_CREDENTIALS=certs/client.payments.pem"
 _SELF_SIGNED = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=db -keyout server.key -out server.crt"
 
@@ -93,6 +96,7 @@ class Reader:
         """Install the cluster and its participants. ``directory`` replaces that of the nodes' environment."""
         self.follow("Create the certificates")
         assert "leader" in self.type(re.sub(r"/opt/raftcoord-[\w.]+", directory, section("Start the nodes")))
+        shutil.copy(BANK, self.hosts.home("admin"))
         self.follow("Start the participants")
         assert "COMMITTED" in self.follow("Submit a transaction")
         assert self.balances() == [700, 1300]

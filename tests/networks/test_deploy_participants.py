@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.networks.deployment import AS_CALLER, Reader, empty_deployment
-from tests.support.pages import block, section
+from tests.networks.deployment import AS_CALLER, BANK, Reader, empty_deployment
+from tests.support.pages import section
 from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
@@ -43,7 +43,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def add_field(reader: Reader) -> None:
-    program = block("python bank.py").replace("cents: int\n", 'cents: int\n    note: str = ""\n')
+    program = BANK.read_text().replace("cents: int\n", 'cents: int\n    note: str = ""\n')
     for host in ("host1", "host2"):
         (reader.hosts.home(host) / "bank.py").write_text(program)
     with under_traffic(reader):

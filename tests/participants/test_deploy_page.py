@@ -18,11 +18,12 @@ from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.participants.transfers import query
 from tests.support.pages import block
-from tests.support.paths import program_environment
+from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 
+BANK = (ROOT / "docs/examples/bank.py").read_text()
 NAMES = ("alice", "bob")
 BALANCES = "SELECT cents FROM account ORDER BY id"
 
@@ -83,7 +84,7 @@ def apply_diff(program: str, diff: str) -> str:
 
 
 def test_sqlite_advice_commits_and_refuses(banks: Banks, tmp_path: Path) -> None:
-    program = apply_diff(block("python bank.py"), block("diff bank.py on sqlite"))
+    program = apply_diff(BANK, block("diff bank.py on sqlite"))
     url = block("sh alice.env on sqlite").strip().removeprefix("DATABASE_URL=")
     urls = {name: url.replace("/srv/raftcoord/alice", str(tmp_path / name)) for name in NAMES}
     banks.start(program, urls)
@@ -96,7 +97,7 @@ def test_sqlite_advice_commits_and_refuses(banks: Banks, tmp_path: Path) -> None
 
 @pytest.mark.slow("it starts six instances, and submits 364 payments")
 def test_two_instances_keep_exact_sums_and_do_not_overdraw(banks: Banks, urls: dict[str, str]) -> None:
-    banks.start(block("python bank.py"), urls, instances=2)
+    banks.start(BANK, urls, instances=2)
     with ThreadPoolExecutor(32) as pool:
         outcomes = list(pool.map(banks.pay, [70] * 64))
         assert sum(each.committed for each in outcomes) == 1000 // 70
@@ -115,12 +116,12 @@ def test_two_instances_keep_exact_sums_and_do_not_overdraw(banks: Banks, urls: d
     assert min(*alice, *bob) >= 0
     until(lambda: read_balances(urls) == [alice, bob], "the balances match the committed payments")
 
-    banks.start(block("python bank.py"), urls)
+    banks.start(BANK, urls)
     assert read_balances(urls) == [alice, bob]  # a later start does not reset the sample accounts
 
 
 def test_locked_account_does_not_delay_another(banks: Banks, urls: dict[str, str]) -> None:
-    banks.start(block("python bank.py"), urls)
+    banks.start(BANK, urls)
     waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
     with ThreadPoolExecutor(7) as pool, psycopg.connect(urls["alice"]) as blocker:
         blocker.execute("SELECT FROM account WHERE id = 1 FOR UPDATE")
