@@ -126,7 +126,7 @@ def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
 
             age(hosts.directory("host2") / "certs/node.n2.pem", reader.admin / "certs", 10)
             until(lambda: "invite n2 --renew" in hosts.call(reader.admin, "status").stdout, "status warns")
-            for heading in ("Renew certificates", "Set up", "Revoke credentials"):
+            for heading in ("Renew an invited node", "Set up", "Revoke credentials"):
                 reader.follow(heading)
             until(lambda: "expire" not in hosts.call(reader.admin, "status").stdout, "the node has reloaded")
             reader.done("renew and revoke")
