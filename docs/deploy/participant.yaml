@@ -1,4 +1,4 @@
-# Two instances of the participant alice. docs/operations/deploy.md has the steps.
+# Two instances of the participant alice. docs/operations/containers.md has the steps.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

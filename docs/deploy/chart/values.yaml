@@ -1,7 +1,14 @@
 # docs/operations/containers.md has the procedures.
+#
+# If an installation fails, correct the values and repeat it. Then delete any node's pod that still has the old values.
+# If an upgraded node does not start, upgrade again with corrected values.
+# To roll back, choose a revision from `helm history`, because the previous one may be one that the chart refused.
+# If the chart refuses a rollback and Helm then blocks upgrades, roll back to the revision that is deployed.
+# With Argo CD or `helm template`, set backup.store=true, because the chart cannot look up what is installed.
+# With `kubectl apply`, delete job/PREFIX-prepare before each change, because Kubernetes cannot update a job's pod.
 enabled: true # for a parent chart's `condition: raftcoord.enabled`
 # Names begin with the release's name. That PREFIX has at most 30 characters, and cannot change.
-nameOverride: "" # makes it RELEASE-NAME
+nameOverride: "" # makes it RELEASE-NAME; a new subchart needs one, so that its names differ from its parent's
 fullnameOverride: "" # replaces it
 
 image:
@@ -38,8 +45,13 @@ skipCheck: "" # the code that a refusal prints; it permits only that change
 tls:
   generation: 1 # raise it to renew all certificates
   revoke: [] # such as client:reports; a name that is still in use keeps its current certificate
-  issuerRef: {} # a cert-manager issuer that replaces the chart's authority, such as {kind: Issuer, name: ca}
+  # A cert-manager issuer that replaces the chart's authority, such as {kind: Issuer, name: ca}.
+  # It must provide ca.crt. The chart does not revoke its certificates.
+  issuerRef: {}
 
+# The backup pod needs its Role and certificate, and connections to DNS, the nodes and the Kubernetes API server.
+# The backup and restore jobs need DNS, port 7701 of that pod, and temporary disk space of twice the ledger's size.
+# To back up now: kubectl create job backup-1 --from=cronjob/PREFIX-backup
 backup:
   # true: one pod holds the backups, for nodes in any zone. It also creates the ledger.
   # false: the jobs mount the backups' claim, and you run `raftcoord found` in a new installation.
@@ -49,10 +61,16 @@ backup:
   keepDays: 2
   size: 50Gi # two days of hourly backups can take seven times the ledger's size
   className: "" # the default is storage.className; it cannot change
-  accessModes: [ReadWriteOnce] # [ReadWriteMany] for shared storage; it cannot change
+  accessModes: [ReadWriteOnce] # [ReadWriteMany] to mount it on other machines too; it cannot change
   existingClaim: ""
 
 # `restore` or `recover` stops all nodes, and runs that command on one node's volume.
+# A recovery of five nodes can need more steps:
+# - If two nodes still have their volumes, continue from the one with the higher `applied` value in `raftcoord status`.
+#   Check in the job's log that the recovery has succeeded. Then delete the other node's volume claim before you clear
+#   `repair`, so that it does not return with its old data.
+# - If you continue from node 3 or 4, the first three nodes do not have its address. Also set founders=5, and restart
+#   the other pods before `raftcoord node add`.
 repair: ""
 repairNode: 0
 repairOptions: [] # such as --ahead=5
