@@ -44,10 +44,16 @@ CAUSES: Final = 6
 """The first cluster version in which an ABORT may store a cause and a code."""
 
 KEPT_LOCKS_VERSION: Final = 7
-"""The first cluster version in which a lock that is kept for a transaction admits that transaction's requests."""
+"""The first cluster version in which a lock that is kept for a transaction admits that transaction's requests.
+
+Below it, only the same function can acquire a kept lock again, and ``wound=True`` can preempt one.
+"""
 
 SHARED_KEYS_VERSION: Final = 7
-"""The first cluster version in which the ledger has the keys that sign tickets."""
+"""The first cluster version in which the ledger has the keys that sign tickets.
+
+Below it, a node's keys are lost when it stops. A caller that signs its own tickets must then take another node's key.
+"""
 
 LOSSES_VERSION: Final = 8
 """The first cluster version in which the ledger has each branch's latest commits, and keeps its losses."""
