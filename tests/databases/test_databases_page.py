@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from textwrap import indent
 
 import pytest
 
@@ -17,6 +18,45 @@ from tests.databases.connections import ASYNC, SYNC
 from tests.support.pages import MANUAL, block, table_rows
 
 YES = {True: "yes", False: "no"}
+ASYNC_TRANSFER = """
+import asyncio
+
+import aiomysql
+import asyncpg
+
+from raftcoord import AsyncClient
+
+
+async def main():
+    pool = await asyncpg.create_pool("postgresql://app@db1.example.org:5432/shop")
+    my = await aiomysql.connect(host="db2.example.org", port=3306, user="app", db="shop")
+
+    async def transfer(tx):
+        await debit(tx)
+        orders = await tx.enlist(my, "orders")
+        async with orders.cursor() as cursor:
+            await cursor.execute("UPDATE accounts SET amount = amount + 10 WHERE name = 'alice'")
+
+    async with AsyncClient.from_env(worker=True) as client:
+EXCERPT
+    print("committed in both")
+    my.close()
+    await pool.close()
+
+
+asyncio.run(main())
+"""
+
+
+def build_program(kind: str) -> str:
+    """Return a whole transfer that contains the manual's block with this label."""
+    code = block(f"python {kind}")
+    if kind == "block":
+        before, after = block("python transfer").split("    client.run(transfer, timeout=10)\n")
+        return before + indent(code, " " * 4) + after
+    if kind == "async debit":
+        return ASYNC_TRANSFER.replace("EXCERPT", indent(code.replace("run(debit)", "run(transfer)"), " " * 8))
+    return code
 
 
 @pytest.fixture
@@ -26,12 +66,12 @@ def config() -> Iterator[Config]:
         yield cluster.config
 
 
-@pytest.mark.parametrize("kind", ["transfer", "async transfer"])
+@pytest.mark.parametrize("kind", ["transfer", "block", "async debit"])
 def test_documented_transfer_commits(
     kind: str, config: Config, postgresql: DatabaseServer, mariadb: DatabaseServer
 ) -> None:
     ledger, orders = PostgreSqlBank(postgresql), MariaDbBank(mariadb)
-    program = block(f"python {kind}")
+    program = build_program(kind)
     program = program.replace('local("raftcoord-data", resources=databases)', "from_env(resolver=True)")
     for written, here in (
         ("postgresql://app@db1.example.org:5432/shop", ledger.url),
@@ -52,7 +92,7 @@ def test_documented_transfer_commits(
         check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
-    assert "committed in both" in done.stdout or kind == "async transfer"
+    assert "committed in both" in done.stdout
     assert (ledger.balance(), orders.balance()) == (90, 110)
     assert not ledger.prepared()
     assert not orders.prepared()

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
-from textwrap import indent
 from types import ModuleType
 from unittest.mock import Mock
 
@@ -17,7 +16,7 @@ import psycopg
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import Client, Participant, Refused, testing
+from raftcoord import Client, Participant, testing
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord_cli.main import main
 from tests.support.pages import block, source
@@ -75,18 +74,6 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project
 def run_command(arguments: str) -> None:
     result = CliRunner().invoke(main, f"{arguments} -c raftcoord-data")
     assert result.exit_code == 0, result.output
-
-
-def test_databases_guide_sells_its_stock(project: Project) -> None:
-    project.start("stock", "orders")
-    shop = source("shop.py")
-    assert project.run(shop) == "order 1\n"
-    with_block = shop.rpartition("    print(")[0] + indent(block("python block") + "print(order_id)", "    ")
-    assert project.run(with_block) == "2\n"
-    with pytest.raises(Refused, match="sold out"):
-        project.run(shop)
-    with closing(sqlite3.connect("orders.db")) as orders:
-        assert orders.execute("SELECT count(*) FROM orders").fetchone() == (2,)
 
 
 def test_participants_guide_books_seat_once(project: Project) -> None:
