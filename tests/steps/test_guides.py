@@ -192,16 +192,33 @@ def fastapi_project(project: Project, postgresql: DatabaseServer, request: pytes
     return project
 
 
+MAILS_BEFORE_DEPLOY = """
+import sqlite3, raftcoord
+
+@raftcoord.task
+def notify(key, order_id):
+    print("receipt for order", order_id)
+
+def order(tx):
+    tx.enlist(db, "orders")
+    tx.after_commit(notify, 7)
+
+db = sqlite3.connect("orders.db")
+with raftcoord.Client.from_env() as client:
+    client.run(order)
+"""
+"""A program without a worker, which leaves a job for the task that the manual renames."""
+
+
 def test_checkout_commits_once_and_renamed_task_runs(project: Project) -> None:
-    """The second guide continues with the first one's variables and database."""
     export, *commands = block("sh checkout").splitlines()
     project.environment |= dict(each.split("=", 1) for each in export.split()[1:])
     assert commands == ["python checkout.py"] * 2
-    project.write(checkout=block("python checkout.py"), mails=block("python", "# mails.py, before"))
+    project.write(checkout=block("python checkout.py"), mails=MAILS_BEFORE_DEPLOY)
     assert "confirmed order" in project.run("checkout.py")
     assert project.run("checkout.py") == "order 1\n"
     assert project.run("mails.py") == ""
-    project.write(mails=block("python", "# mails.py, after"))
+    project.write(mails=block("python renamed task"))
     command = [sys.executable, "-u", str(Path(sys.executable).with_name("raftcoord")), "worker", "mails"]
     log = project.path / "worker.log"
     with (
