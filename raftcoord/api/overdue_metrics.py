@@ -31,7 +31,7 @@ class WorkMetrics(Collector):
 
 def collect_problems(found: Mapping[tuple[str, ProblemKind], bool]) -> Metric:
     """Return the gauge that shows whether each database or participant has each problem."""
-    about = "1 if the database or participant has this problem (raftcoord status)"
+    about = "1 if the database or participant has this problem, which raftcoord status explains. Use min across nodes"
     problems = GaugeMetricFamily("raftcoord_branch_problem", about, labels=["branch", "problem"])
     for (name, kind), is_found in found.items():
         problems.add_metric([name, kind.value], is_found)
@@ -41,12 +41,16 @@ def collect_problems(found: Mapping[tuple[str, ProblemKind], bool]) -> Metric:
 def collect_overdue_work(overdue: Mapping[tuple[str, str], list[OverdueWork]]) -> Iterator[Metric]:
     """Yield the gauges for ``overdue``, which is keyed by branch and kind of work. An empty list is reported as 0."""
     names = ["branch", "work"]
-    items = GaugeMetricFamily("raftcoord_overdue_items", "Overdue branches, undos, tasks or messages", labels=names)
-    age = GaugeMetricFamily("raftcoord_overdue_oldest_age_seconds", "The age of the oldest of them", labels=names)
+    about = "Overdue branches, undos, tasks or messages. Use max across nodes"
+    items = GaugeMetricFamily("raftcoord_overdue_items", about, labels=names)
+    age = GaugeMetricFamily(
+        "raftcoord_overdue_oldest_age_seconds", "The age of the oldest overdue item, or 0", labels=names
+    )
     for labels, works in overdue.items():
         items.add_metric(labels, sum(work.items for work in works))
         age.add_metric(labels, max((work.age_ms for work in works), default=0) / 1000)
-    jobs = GaugeMetricFamily("raftcoord_overdue_jobs", "Overdue undos or tasks", labels=[*names, "function"])
+    about = "Overdue undos or tasks. The five functions with the oldest jobs are named, and the rest are (others)"
+    jobs = GaugeMetricFamily("raftcoord_overdue_jobs", about, labels=[*names, "function"])
     for (branch, work), works in overdue.items():
         for function in works if work in (WorkKind.UNDOS, WorkKind.TASKS) else ():
             jobs.add_metric([branch, work, function.name], function.items)

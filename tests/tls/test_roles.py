@@ -20,13 +20,36 @@ from tests.tls.world import Keys
 HEAD = """# Roles
 
 With TLS, roles grant access. The role is part of a certificate or token: `raftcoord certs issue ROLE:NAME`. \
-A client is a program,
-an operator a person, and an observer only reads.
+A client is a program, an operator is a person, and an observer only reads.
 
-Each row names a request that a node accepts. `yes` means that the role may send it, `-` that the node refuses it, \
-and `own` that the role may send it only for its own branches. `tests/tls/test_roles.py` generates this table.
+`yes` means that the role may do this, `-` that the node refuses it, and `own` that the role may do it only for its \
+own branches.
 
 """
+GROUPS = {
+    "Submit, run and abort transactions": (
+        "decide submit saga bind_key hand_over call alive take_back finish ticket_key resolve"
+    ),
+    "Take locks, and pause commits for a snapshot": "lock keep_lock unlock renew pause_commits",
+    "Read outcomes, keys, nodes, locks and the audit log": (
+        "find_key status await watch in_flight node txns finished show trace damages look_up acts revocations "
+        "participants locks"
+    ),
+    "Finish a database's branches, and report its damage and jobs": (
+        "poll_outcomes complete complete_many report_damage latest_commits poll_look_ups look_up_result"
+    ),
+    "Resolve a branch, and report its problems and lost commits": "resolve_branch report report_loss",
+    "Follow outcomes as a participant": "status_of_branch postponed undone",
+    "List prepared branches, and read their payloads": "list_prepared read_prepared",
+    "Repair transactions and keys, and acknowledge damage": (
+        "acknowledge acknowledge_all close record_outcome finish_branch rebind_keys allow_keys lower_horizon"
+    ),
+    "Break locks, and read their fencing tokens": "break_lock lock_token",
+    "Change nodes and participants, upgrade, and revoke certificates": (
+        "found change_members record_invitation revoke raise_version replace_participant forget_participant"
+    ),
+}
+"""The operations in each row of the page. All operations of a row must have the same permissions."""
 OWN, OTHER = "a", "b"
 
 
@@ -95,8 +118,10 @@ async def test_role_permissions_match_table_and_docs(keys: Keys) -> None:
                 found[operation.name][role] = await probe_permission(caller, operation, role)
                 allowed = operation.method_for(role) is not None
                 assert (found[operation.name][role] != "-") is allowed, (role, operation.name)
-    rows = [f"| `{name}` | {' | '.join(by_role[role] for role in Role)} |" for name, by_role in found.items()]
-    table = "\n".join(
-        [f"| operation | {' | '.join(role.value for role in Role)} |", "| --- |" + " --- |" * len(Role), *rows]
-    )
-    check_generated("roles", HEAD + table + "\n")
+    assert sorted(" ".join(GROUPS.values()).split()) == sorted(found)
+    rows = [f"| action | {' | '.join(role.value for role in Role)} |", "| --- |" + " --- |" * len(Role)]
+    for action, names in GROUPS.items():
+        permissions = {" | ".join(found[name][role] for role in Role) for name in names.split()}
+        assert len(permissions) == 1, action
+        rows.append(f"| {action} | {permissions.pop()} |")
+    check_generated("roles", HEAD + "\n".join(rows) + "\n")
