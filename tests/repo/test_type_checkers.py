@@ -17,6 +17,8 @@ CHECKERS = {
     "mypy": ["--config-file=", "--cache-dir=/dev/null", "--check-untyped-defs", "--follow-imports=silent"],
     "pyright": ["--pythonpath", sys.executable],
 }
+PYMYSQL_STUB = "from typing import Any\n\ndef connect(**options: Any) -> Any: ...\n"
+"""PyMySQL ships no types, which mypy would report in the guide on databases."""
 PROGRAM = """
 import asyncio
 import sqlite3
@@ -81,6 +83,7 @@ def test_only_the_mistakes_are_reported(checker: str, tmp_path: Path) -> None:
     for page in (README, *(ROOT / "docs" / "guides" / f"{name}.md" for name in GUIDES)):
         write_programs(page, tmp_path)
     (tmp_path / "program.py").write_text(PROGRAM)
+    (tmp_path / "pymysql.pyi").write_text(PYMYSQL_STUB)
     environment = os.environ | {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # it would look for a newer release
     command = [sys.executable, "-m", checker, *CHECKERS[checker], "."]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
