@@ -9,6 +9,10 @@ row carries its own evidence, which is written and read with the row:
 The seal is the column's default, so a migration gives it to the existing rows. They get an origin when a program
 migrates the tables or a worker starts. Another id shows a copy only while the original exists, because a database can
 be moved.
+
+Without RAFTCOORD_COPY, these copies look like a failover, so their jobs run: a disk snapshot, a base backup, a
+point-in-time recovery, a binary COPY, a subscription with ``binary = true``, and SQLite files that replace the original
+or are on another machine.
 """
 
 import os

@@ -15,7 +15,10 @@ from raftcoord.core.participant import BranchState
 from raftcoord.types import State, TxId
 
 ATTEMPTS_MAX: Final = 2_000
-"""How many attempts of a key are compared with the unexplained branches."""
+"""How many attempts of a key are compared with the unexplained branches.
+
+If a key has committed in a later attempt, its line is printed, and the commit is reported as unexplained.
+"""
 
 _COMMITS_PER_QUERY: Final = 500
 
