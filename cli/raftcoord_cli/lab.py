@@ -23,8 +23,9 @@ _FAULTS_OPTION: Final = click.option(
     "--faults",
     default="all",
     metavar="KIND,...",
-    help="The faults to inject: kill, power, outage, split, pause or slow. Also accepts 'all' and 'none'. [default: "
-    "all]",
+    help="The faults to inject: kill (a process is killed and restarted), power (a machine restarts without its "
+    "unsynced data), outage (a machine fails permanently), split (the network is partitioned), pause (a process is "
+    "suspended) or slow (messages are delayed by up to 1 s). Also accepts 'all' and 'none'. [default: all]",
 )
 _SVG_OPTION: Final = click.option("--svg", type=FILE, help="Also write the diagram to this image file.")
 _DROP_PRIORITIES: Final = {

@@ -5,6 +5,7 @@ import re
 from typing import NamedTuple
 
 import pytest
+from click.testing import CliRunner
 
 from raftcoord.tools.lab.catalog import PROTOCOLS
 from raftcoord.tools.lab.diagram import SequenceDiagram
@@ -12,6 +13,7 @@ from raftcoord.tools.lab.page import LabFindings, cost_rows
 from raftcoord.tools.lab.play import run_scenario
 from raftcoord.tools.lab.scenario import FAULTS, draw_scenario
 from raftcoord.tools.lab.study import ProtocolMeasurements, TransactionResult, count_costs, evaluate_run
+from raftcoord_cli.main import main
 from tests.support.pages import MANUAL, table_rows
 from tests.support.paths import ROOT
 
@@ -66,8 +68,9 @@ def in_words(fate: TransactionResult, messages: int, run: NamedRun) -> str:
     return f"{word}, {longest_s:.1f} s" if longest_s else f"{word}, at once"
 
 
-def test_docs_list_every_fault_kind() -> None:
-    assert {kind.strip("`") for kind, _ in table_rows("kind", "what happens")} == set(FAULTS)
+def test_help_describes_every_fault_kind() -> None:
+    text = " ".join(CliRunner().invoke(main, ["lab", "run", "--help"]).output.split())
+    assert [kind for kind in FAULTS if f" {kind} (" not in text] == []
 
 
 def test_docs_show_five_runs_per_protocol() -> None:

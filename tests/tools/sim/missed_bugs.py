@@ -1,6 +1,6 @@
 """Injected bugs that target blind spots of the other bug lists.
 
-docs/development/contributing.md explains how the simulator detects them. Bugs that no simulation can reach are in ``UNSEEN``,
+tests/README.md explains how the simulator detects them. Bugs that no simulation can reach are in ``UNSEEN``,
 with the reason and the test that catches them.
 """
 
