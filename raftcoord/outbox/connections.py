@@ -93,7 +93,7 @@ async def insert_async(connection: Any, row: Row) -> bool:
     session = None if _is_sqlalchemy(connection) else _wrap_connection(connection)
     if not isinstance(session, AsyncDriverSession):
         raise _sync_mismatch_error(row, is_async=True)
-    _check_transaction(session.commits_each_statement())
+    _check_transaction(await session.commits_each_statement_async())
     inserter = _RowInserter(session, row)
     async with session.keep_result():
         with suppress(SqlError, ConnectionLost):
@@ -207,6 +207,8 @@ def _insert_with_sqlalchemy(given: Any, row: Row) -> bool:
     session = _wrap_connection(pooled.driver_connection if connection.dialect.is_async else pooled.dbapi_connection)
     if connection.dialect.driver == "asyncpg":  # SQLAlchemy sends BEGIN with the first statement
         _check_transaction(pooled.dbapi_connection.autocommit)
+    elif isinstance(session, AsyncDriverSession):
+        _check_transaction(sys.modules["sqlalchemy.util"].await_only(session.commits_each_statement_async()))
     else:
         _check_transaction(session is not None and session.commits_each_statement())
 

@@ -44,6 +44,11 @@ class AiosqliteSession(AsyncDriverSession):
     def is_autocommit(self) -> bool:
         return self.connection.isolation_level is None
 
+    async def commits_each_statement_async(self) -> bool:
+        if self.is_in_transaction():
+            return False
+        return self.is_autocommit() or await self._run_in_thread(lambda: self.connection._conn.autocommit is True)
+
     def is_in_transaction(self) -> bool:
         return bool(self.connection.in_transaction)
 
