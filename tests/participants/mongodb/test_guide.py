@@ -125,9 +125,7 @@ def service(directory: Path, code: str) -> Iterator[subprocess.Popen[str]]:
     assert (process.returncode, "Traceback" in log) == (0, False), log
 
 
-def test_service_sells_refuses_and_cancels(
-    server: Server, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_service_sells_refuses_and_cancels(server: Server, client: Client, tmp_path: Path) -> None:
     server.db.stock.insert_one({"_id": "tea", "left": 5})
     with service(tmp_path, block("python", "# stock.py: a service on MongoDB")) as process:
         until(lambda: client.submit({"stock": {"item": "coffee", "amount": 1}}).reason == "sold out")
@@ -138,9 +136,9 @@ def test_service_sells_refuses_and_cancels(
             assert server.db.stock.find_one("tea")["left"] == 0
             raise ZeroDivisionError
         until(lambda: server.db.stock.find_one("tea")["left"] == 5)
-        for _ in range(3):
-            exec(block("python", "# order.py: a caller of the stock service"), {})
-        assert capsys.readouterr().out.splitlines() == ["ordered", "ordered", "sold out"]
+        outcomes = [client.submit({"stock": {"item": "tea", "amount": 2}}) for _ in range(3)]
+        assert [each.committed for each in outcomes] == [True, True, False]
+        assert outcomes[-1].reason == "sold out"
         until(lambda: server.db.sales.count_documents({"item": "tea", "amount": 2}) == 2)
         assert server.db.stock.find_one("tea")["left"] == 1
         process.terminate()

@@ -339,5 +339,5 @@ def test_lost_connection_does_not_drop_watch(is_caught: bool, server: Server, sc
 
 
 def test_reference_lists_every_command() -> None:
-    page = (ROOT / "docs" / "reference" / "redis.md").read_text()
+    page = (ROOT / "docs" / "guides" / "redis.md").read_text()
     assert [name for name in (*READS, *WRITES) if f"`{name.lower()}`" not in page] == ["DEL"]  # `delete` in redis-py
