@@ -34,6 +34,20 @@ class Adapter(Protocol):
     """Sends messages to a target.
 
     Both methods can be ``async def``; they then run in one event loop for this adapter.
+
+    Example:
+        class Printer:
+            def send(self, message):
+                try:
+                    with open("/dev/lp0", "w") as paper:
+                        print(f"{message.key}: {message.body}", file=paper)
+                except OSError as error:
+                    raise NotDelivered(str(error)) from None
+
+            def close(self):
+                pass
+
+        OutboxRelay("sqlite:////var/lib/shop/shop.db", "letters", Printer()).run(threading.Event())
     """
 
     def send(self, message: OutboxMessage) -> Awaitable[None] | None:
@@ -44,6 +58,7 @@ class Adapter(Protocol):
 
         Raises:
             NotDelivered: The target did not accept the message. The relay logs the reason and retries.
+            TargetBusy: The target is overloaded. The relay pauses the whole topic.
         """
 
     def close(self) -> Awaitable[None] | None:

@@ -94,7 +94,7 @@ def write_programs(directory: Path, kind: str) -> None:
             define="async def",
             session="session",
             execute="await session.execute",
-            put=block("python put_async"),
+            put=block("python put").replace("put(connection", "await put_async(session"),
             sessions='async_sessionmaker(create_async_engine("sqlite+aiosqlite:///seats.db"))',
         )
     (directory / "seats.py").write_text(seats)
