@@ -147,10 +147,25 @@ def test_locks_guide_ships_once(project: Project) -> None:
     assert [project.run(code) for code in (plain, plain, fenced, fenced)] == ["shipped\n", "already shipped\n"] * 2
 
 
+ACCOUNTS = """
+import sqlite3
+
+import raftcoord
+
+billing, orders = sqlite3.connect("billing.db"), sqlite3.connect("orders.db")
+for connection in billing, orders:
+    connection.execute("PRAGMA journal_mode = WAL")
+    connection.execute("CREATE TABLE IF NOT EXISTS accounts AS SELECT 100 AS amount")
+
+databases = {"billing": "sqlite:///billing.db", "orders": "sqlite:///orders.db"}
+client = raftcoord.Client.local("raftcoord-data", resources=databases)
+"""
+"""The connections and the client that the example of a snapshot assumes."""
+
+
 def test_snapshots_guide_prints_total(project: Project) -> None:
     project.start("billing", "orders")
-    project.run(source("accounts.py"), "accounts")
-    assert project.run(source("report.py")) == "total: 200\n"
+    assert project.run(ACCOUNTS + block("python snapshot")) == "total: 200\n"
 
 
 def test_outbox_guide_handles_each_message_once(project: Project) -> None:
@@ -184,10 +199,13 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
 @pytest.mark.nightly
 @pytest.mark.parametrize("guide", ["databases", "locks", "snapshots", "outbox"])
 def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "accounts.py").write_text(ACCOUNTS)
+    (tmp_path / "report.py").write_text(ACCOUNTS + block("python snapshot"))
+    initialize = "for name in billing orders; do raftcoord resource init $name -c raftcoord-data; done;"
     files, commands, output = {
         "databases": (["shop.py"], "python shop.py; python shop.py", "order 1\norder 2"),
         "locks": (["ship.py"], "python ship.py", "shipped"),
-        "snapshots": (["accounts.py", "report.py"], block("sh snapshot"), "total: 200"),
+        "snapshots": ([], f"python accounts.py; {initialize} python report.py", "total: 200"),
         "outbox": (["publish.py"], "python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
     }[guide]
     monkeypatch.chdir(tmp_path)

@@ -8,7 +8,9 @@ A new ticket and its mark cost several log entries per block. A function with ma
 defers the marks and reuses its tickets (client/unmarked_locks.py), until another part of the transaction may need them.
 
 A lock belongs to a joined transaction if it is held when the transaction begins, or is acquired inside it. Context
-variables separate the locks of concurrent requests.
+variables separate the locks of concurrent requests, so another thread's lock is kept only if that thread runs in a copy
+of the function's context. ``wound`` does not preempt a kept lock. The service polls for the outcome, which can delay
+the release by about two seconds.
 """
 
 import logging
