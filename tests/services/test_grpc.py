@@ -1,9 +1,11 @@
-"""The code of the gRPC guide, with a real server. Pickled namespaces replace the generated messages."""
+"""The adapters in docs/examples/grpc, with a real server. Pickled namespaces replace the generated messages."""
 
 import pickle
+import re
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from textwrap import dedent
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +14,7 @@ import pytest
 from raftcoord import Aborted, Refused
 from tests.services.orm import Services, services, spend, started
 from tests.steps.engines import Account
-from tests.support.pages import block
+from tests.support.paths import ROOT
 
 __all__ = ["services", "started"]
 
@@ -20,7 +22,7 @@ grpc = pytest.importorskip("grpc")
 
 
 class Guide:
-    """The guide's service and caller. ``after_work`` runs in the service, after its write."""
+    """The example's service and caller. ``after_work`` runs in the service, after its write."""
 
     def __init__(self, services: Services) -> None:
         self.services, self.attempts = services, 0
@@ -31,8 +33,10 @@ class Guide:
             "stock_pb2": SimpleNamespace(TakeRequest=self._build_request, TakeReply=self._build_reply),
             "stock_pb2_grpc": SimpleNamespace(StockServicer=object),
         }
-        for name in ("service", "servicer", "caller", "checkout"):
-            exec(block(f"python grpc_{name}"), self.names)
+        for name in ("grpc_service.py", "grpc_caller.py"):
+            exec((ROOT / "docs" / "examples" / "grpc" / name).read_text(), self.names)
+            usage = re.findall(r"^    .*\n(?:    .*\n|\n)*", self.names["__doc__"], re.M)[0]
+            exec(dedent(usage), self.names)
         methods = {"Take": self.names["Stock"]().Take, "Plain": lambda *_: SimpleNamespace(left=0)}
         handlers = {
             name: grpc.unary_unary_rpc_method_handler(each, pickle.loads, pickle.dumps)

@@ -29,7 +29,8 @@ _RECHECK_INTERVAL_S: Final = 60.0
 class ResolverCheck:
     """Checks that a service's database has a resolver. This class is thread-safe.
 
-    The constructor raises ConfigError if the resource is named "default" or has no URL.
+    The constructor raises ConfigError if the resource is named "default" or has no URL. The check mistakes a physical
+    copy of a database for the original.
     """
 
     def __init__(self, owner: Owner, resources: Sequence[ResourceConfig], side_channel: SideChannel) -> None:
