@@ -1,12 +1,10 @@
-"""The shop in docs/reference/http-participants.md survives kills of its services and nodes."""
+"""The shop in docs/examples/shop.py survives kills of its services and nodes."""
 
-import json
 from pathlib import Path
 
 import pytest
 
 from raftcoord import Aborted, Outcome
-from tests.participants.seat_participant import written
 from tests.participants.shop_kills import in_three_languages, kill_everybody, open_shop
 from tests.support.kill_harness import RAFTCOORD
 from tests.support.until import until
@@ -29,7 +27,11 @@ def test_kills_neither_lose_nor_duplicate_orders(tmp_path: Path, kills: int) -> 
 @pytest.mark.nightly
 @pytest.mark.parametrize("languages", [1, 3])
 def test_documented_order_commits_once(languages: int, tmp_path: Path) -> None:
-    order = json.loads(written("json"))["branches"]
+    order = {
+        "order": {"number": 17, "customer": "alice"},
+        "stock": {"name": "tea", "amount": 2},
+        "payment": {"name": "alice", "amount": 1900},
+    }
     try:
         instead = in_three_languages(tmp_path) if languages > 1 else {}
     except LookupError as error:
