@@ -80,8 +80,9 @@ def test_test_of_the_page_passes() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow("it runs two drills")
-def test_drills_hold() -> None:
-    code, output = run(commands("drill"))
+@pytest.mark.parametrize("options", ["--duration 3", pytest.param("", marks=pytest.mark.nightly)])
+def test_drills_hold(options: str) -> None:
+    code, output = run(f"{commands('drill').strip()} {options}")
     assert code == 0, output
     assert output.count("HELD") >= 2
 
