@@ -1,4 +1,4 @@
-"""Each row of the guide's "Everyday tasks" is true."""
+"""The everyday tasks of a participant's callers work as the manual describes them."""
 
 import sqlite3
 from collections.abc import Iterator

@@ -1,22 +1,20 @@
 """The saga guide's remote steps work with an asynchronous client, and with Django's models after a lost connection."""
 
+import runpy
 import subprocess
 import sys
 import threading
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 
-import httpx
 import pytest
 
-from raftcoord.participants.steps import RemoteStep
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId, VoteKind
 from tests.databases.banks import new_database
-from tests.support.pages import MANUAL, block
-from tests.support.paths import program_environment
+from tests.support.pages import MANUAL
+from tests.support.paths import ROOT, program_environment
 
 DJANGO_PROGRAM = """
 import sys, django, psycopg
@@ -75,9 +73,8 @@ def test_client_inside_the_method_serves_every_call(tmp_path: Path, monkeypatch:
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        names: dict[str, Any] = {"RemoteStep": RemoteStep, "httpx": httpx}
-        names["PROVIDER"] = f"http://127.0.0.1:{server.server_port}"
-        exec(block("python remote-client"), names)
+        monkeypatch.setenv("PROVIDER_URL", f"http://127.0.0.1:{server.server_port}")
+        names = runpy.run_path(str(ROOT / "docs" / "examples" / "remote_step.py"))
         with closing(names["Charge"]("charge", f"sqlite:///{tmp_path}/charge.db")) as step:
             txids = [TxId.new() for _ in range(3)]
             assert [step.prepare(txid, 950).kind for txid in txids] == [VoteKind.YES] * 3

@@ -1,6 +1,5 @@
 """The manual's saga runs its steps in order, and undoes them."""
 
-import json
 import sqlite3
 import sys
 from contextlib import closing
@@ -56,7 +55,10 @@ def test_saga_example_commits_and_compensates(
         exec(program, {})
         assert capsys.readouterr().out == "ABORTED flight LH400 is full\n"
         with Client.from_config(cluster.config) as client:
-            steps = json.loads(block("json", '{"steps"'))["steps"]
+            steps: Any = {
+                "trips": {"guest": "alice"},
+                "flights": {"flight": "LH400", "trip": {"$result": "trips.number"}},
+            }
             assert not client.saga(steps, wait="completed").committed
         assert trips() == [(1, "alice")]
         airline.sold.clear()

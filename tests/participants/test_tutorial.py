@@ -1,18 +1,21 @@
-"""The manual's custom participant passes the conformance suite, and its commands do what it says."""
+"""The manual's custom participant passes the conformance suite, and sells a seat once."""
 
 import os
 import re
-import shlex
+import runpy
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from raftcoord import testing
 from raftcoord.core.participant import TABLE, Ask, BranchState
 from tests.support.pages import block, blocks, table_rows
+from tests.support.paths import ROOT
 
-RAFTCOORD = Path(sys.executable).with_name("raftcoord")
+EXAMPLE = ROOT / "docs" / "examples" / "custom_participant" / "seats.py"
 
 
 def write_files(directory: Path) -> None:
@@ -20,45 +23,11 @@ def write_files(directory: Path) -> None:
         name = code.splitlines()[0].removeprefix("# ")
         assert name.endswith(".py"), name
         (directory / name).write_text(code)
-    (directory / "order.json").write_text(block("json custom participant"))
+    shutil.copy(EXAMPLE, directory)
 
 
 def environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-
-
-class Shell:
-    """Runs the tutorial's commands in ``directory``.
-
-    One that ends with & runs until ``close``, after it has printed ready.
-    """
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._behind: list[subprocess.Popen[bytes]] = []
-
-    def run(self, line: str) -> subprocess.CompletedProcess[str]:
-        command = self._command(line)
-        return subprocess.run(
-            command, cwd=self._directory, env=environment(), capture_output=True, text=True, timeout=60, check=False
-        )
-
-    def start(self, line: str) -> bytes:
-        """Start a command. Returns the first line that it prints."""
-        command = self._command(line.removesuffix("&"))
-        process = subprocess.Popen(command, cwd=self._directory, env=environment(), stdout=subprocess.PIPE)
-        self._behind.append(process)
-        assert process.stdout is not None
-        return process.stdout.readline()
-
-    def close(self) -> None:
-        for process in self._behind:
-            process.terminate()
-            process.communicate(timeout=30)
-
-    def _command(self, line: str) -> list[str]:
-        program, *arguments = shlex.split(line)
-        return {"python": [sys.executable], "raftcoord": [str(RAFTCOORD)]}[program] + arguments
 
 
 def conformance(directory: Path, only: str = "") -> subprocess.CompletedProcess[str]:
@@ -103,26 +72,13 @@ def test_documented_state_table_matches_code() -> None:
         assert [cell.replace("`", "") for cell in cells] == actions
 
 
-@pytest.mark.nightly
-@pytest.mark.cluster
-@pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed next to this Python")
-def test_guide_commands_run_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_files(tmp_path)
-    begin, submit, down = (block(f"sh {each} custom participant").splitlines() for each in ("start", "call", "stop"))
-    shell = Shell(tmp_path)
-    try:
-        for line in begin[:2]:  # init and up
-            done = shell.run(line)
-            assert done.returncode == 0, done.stderr
-        monkeypatch.setenv(*begin[2].removeprefix("export ").split("="))
-        for line in begin[3:]:
-            assert line.endswith("&")
-            assert b" ready" in shell.start(line)
-        first, again = shell.run(submit[0]), shell.run(submit[0])
-        assert (first.returncode, again.returncode) == (0, 3), first.stdout + first.stderr + again.stderr
-        assert "COMMITTED" in first.stdout
-        assert "by seats: seat A1 is taken" in again.stdout
-    finally:
-        shell.close()
-        ended = shell.run(down[0])
-    assert ended.returncode == 0, ended.stderr
+def test_guide_shows_the_code_of_the_example() -> None:
+    assert block("python custom participant excerpt") in EXAMPLE.read_text()
+
+
+def test_served_participant_sells_a_seat_once(tmp_path: Path) -> None:
+    order = {"seats": {"seat": "A1", "guest": "alice"}}
+    with testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(runpy.run_path(str(EXAMPLE))["Seats"](tmp_path), "seats")
+        assert client.submit(order, wait="completed")
+        assert client.submit(order).reason == "seat A1 is taken"
