@@ -1,4 +1,8 @@
-"""Appends a request to a file for `raftcoord txn check-keys`. The consumer in reference/submit.md uses it."""
+"""Appends a request to a file for `raftcoord txn check-keys`. consumer.py uses it.
+
+After a crash, the file can have the same line twice. Decimal, UUID, dates and times are written as `submit` sends them.
+Convert other values that JSON lacks, such as dataclasses, bytes and keys that are not strings, before you submit them.
+"""
 
 import json
 import os

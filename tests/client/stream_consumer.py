@@ -1,4 +1,4 @@
-"""Runs the consumer of docs/reference/submit.md on a Redis stream, until the stream has no more messages.
+"""Runs docs/examples/consumer.py on a Redis stream, until the stream has no more messages.
 
     python -m tests.client.stream_consumer URL [ID]
 
@@ -7,6 +7,7 @@ The process is killed before it acknowledges the message with that id.
 
 import json
 import os
+import runpy
 import signal
 import sys
 from collections.abc import Iterator
@@ -18,7 +19,6 @@ import pytest
 import redis
 
 from raftcoord import Client
-from tests.support.pages import program
 from tests.support.paths import ROOT
 
 STREAM = "payments"
@@ -26,10 +26,10 @@ GROUP = "consumers"
 
 
 def load_consumer() -> dict[str, Any]:
-    """Return the names that the page's program defines or imports."""
+    """Return the names that the example defines or imports."""
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT / "docs" / "examples")
-        return program("consume participants")
+        return runpy.run_path(str(ROOT / "docs" / "examples" / "consumer.py"))
 
 
 def receive(broker: Any, fatal_id: str = "") -> Iterator[SimpleNamespace]:

@@ -71,7 +71,8 @@ class Pool:
 
 def consumer(kind: str, directory: Path) -> Callable[..., None]:
     """The program of the page, with SQLite's placeholder."""
-    program = block(f"python consume {kind}")
+    example = ROOT / "docs" / "examples" / "consumer.py"
+    program = example.read_text() if kind == "participants" else block(f"python consume {kind}")
     names: dict[str, Any] = {f"{name}_pool": Pool(directory / name) for name in ("billing", "orders")}
     sys.path.append(str(ROOT / "docs" / "examples"))  # the consumer imports set_aside.py
     exec(compile(program.replace("%s", "?"), str(PAGE), "exec"), names)
