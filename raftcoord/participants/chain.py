@@ -3,6 +3,7 @@
 The server runs the same statements in the same order as without a chain, and releases the instances' lock between the
 transactions. None of the user's code runs for the next request until that COMMIT has returned. A prepare's row has its
 validated payload, so a prepare is not chained if its payload's class has validators (passive_payloads.py).
+PostgreSQL's ``now()`` in a chained request is the time of the previous request's commit.
 """
 
 import threading
