@@ -10,12 +10,8 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
-from sqlalchemy import MetaData, create_engine
 
 from raftcoord import Client
 from raftcoord.config import Config
@@ -152,10 +148,10 @@ def pay(self, amount, created_ms):
         if monotonic() > give_up_at:
             raise TimeoutError(f"not paid yet: {outcome.reason}")
 """
-NAMES = ("celery", "alembic", "zope")
+NAMES = ("celery", "zope")
 EXAMPLES = {"fastapi": PLAIN_FASTAPI, "flask": PLAIN_FLASK, "celery_submit": CELERY_SUBMIT}
 EXAMPLES |= {name: block(f"python {name}") for name in NAMES}
-BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
+BUYING = [name for name in EXAMPLES if name != "celery_submit"]
 """The examples that debit alice by 10 in the billing database and insert an order."""
 
 SQLALCHEMY_MODELS = """
@@ -231,7 +227,6 @@ print(503 if done.failed() else 200, done.result)
 import example
 print(200, example.pay.apply(args=(10, int(os.environ["CREATED_MS"])), task_id="task-1").get())
 """,
-    "alembic": "",
     "zope": """
 from raftcoord import Aborted
 try:
@@ -336,17 +331,3 @@ def test_redelivered_celery_task_submits_once(
             until(lambda: bank.execute("SELECT amount FROM accounts WHERE key = 'alice'").fetchall() == [(90,)])
     finally:
         cluster.kill_participant("bank")
-
-
-def test_alembic_filter_excludes_marker_table(banks: Banks) -> None:
-    names: dict[str, Any] = {}
-    exec(EXAMPLES["alembic"], names)
-    engine = create_engine(SQLALCHEMY_SETTINGS.partition('ORDERS = "')[2].strip(' "\n').format(my=banks.orders))
-    seen: list[str] = []
-    with engine.connect() as connection:
-        for options in ({}, {"include_name": names["include_name"]}):
-            context = MigrationContext.configure(connection, opts=options)
-            seen.append(str(compare_metadata(context, MetaData())))
-    engine.dispose()
-    assert ["raftcoord_marks" in each for each in seen] == [True, False]
-    assert all("accounts" in each for each in seen)

@@ -1,4 +1,4 @@
-"""Alembic's autogenerate drops a participant's tables without the guide's filter, and the manual's repairs work."""
+"""Autogenerate drops a participant's tables without the plugin and filter, and the manual's repairs work."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -14,17 +14,19 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import raftcoord
 from raftcoord import testing
+from raftcoord.integrations.alembic import include_name
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from tests.databases.banks import new_database
 from tests.participants.busy_shop import read_rows, run_command, run_sql
-from tests.support.pages import program, section
+from tests.support.pages import section
 from tests.support.until import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:transaction.. inside a transaction")  # two orders are open on purpose
 
 SECTION = "The participant's tables are missing"
+WITHOUT_PLUGIN = ["alembic.autogenerate.*", "~alembic.autogenerate.raftcoord"]
 MODELS = MetaData()
 Table("stock", MODELS, *(Column(name, Integer) for name in ("free", "held", "sold")))
 CONFIRM = "UPDATE stock SET held = held - {count}, sold = sold + {count}"
@@ -77,7 +79,7 @@ class Shop:
     def migrate(self, **options: Any) -> set[str]:
         """Autogenerate a migration, and drop and return the tables that it lacks."""
         with self.engine.begin() as connection:
-            context = MigrationContext.configure(connection, opts=options)
+            context = MigrationContext.configure(connection, opts={"autogenerate_plugins": WITHOUT_PLUGIN, **options})
             generated = produce_migrations(context, MODELS).upgrade_ops
             assert generated is not None
             drops = [each for each in generated.ops if isinstance(each, ops.DropTableOp)]
@@ -116,8 +118,8 @@ def wait_for_advice(caplog: pytest.LogCaptureFixture, symptom: str, ending: str)
     assert section(SECTION)
 
 
-def test_filter_of_the_guide_keeps_the_tables(shop: Shop) -> None:
-    assert shop.migrate(include_name=program("alembic")["include_name"]) == set()
+def test_filter_keeps_the_tables(shop: Shop) -> None:
+    assert shop.migrate(include_name=include_name) == set()
     shop.sell_one()
     assert shop.read_stock() == (98, 0, 2)
 
