@@ -5,7 +5,7 @@ The cluster code is imported on first use, so the plugin does not slow down unre
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,7 @@ __all__ = [
     "raftcoord_client",
     "raftcoord_cluster",
     "raftcoord_django",
+    "raftcoord_django_auto",
     "raftcoord_flask",
     "raftcoord_resources",
     "raftcoord_session_cluster",
@@ -68,6 +69,30 @@ def raftcoord_django(transactional_db: None) -> Iterator[OneNodeCluster]:
 
     with cluster() as made:
         yield made
+
+
+@pytest.fixture
+def raftcoord_django_auto(request: pytest.FixtureRequest) -> None:
+    """Provide ``raftcoord_django`` if the test commits to Django's default database. Other tests start no node.
+
+    To apply it to a whole suite, add it to ``usefixtures`` in pytest's configuration.
+    """
+    mark = request.node.get_closest_marker("django_db")
+    committing = {"transactional_db", "django_db_reset_sequences", "live_server"}
+    if committing.intersection(request.fixturenames) or (mark and _commits(*mark.args, **mark.kwargs)):
+        request.getfixturevalue("raftcoord_django")
+
+
+def _commits(
+    transaction: bool = False,
+    reset_sequences: bool = False,
+    databases: Collection[str] | None = None,
+    *_: object,
+    **__: object,
+) -> bool:
+    """Return whether a test commits to the default database, given the arguments of its ``django_db`` mark."""
+    uses_default = databases is None or databases == "__all__" or "default" in databases
+    return (transaction or reset_sequences) and uses_default
 
 
 @pytest.fixture
