@@ -1,7 +1,8 @@
 """Implements ``crash_test``: selects the runs, executes them, and describes the first failure.
 
 A run is a list of events, such as "death after step charge; settle; retry". The first one is the action's fault. Every
-run ends with a worker that finishes all jobs, and with the check.
+run ends with a worker that finishes all jobs, and with the check. Each fault gets up to three runs: without a retry,
+with an immediate retry, and with a retry after the jobs that the action has left.
 """
 
 import re

@@ -45,6 +45,7 @@ LISTED: dict[str, str] = {
     "redirect": "A redirect commits",  # tests/flask/test_views.py, as is the next one
     "begin_in_view": "begin() in a decorated view",
     "states_after_commit": "Flask: commit() in a decorated view",
+    "commit_in_endpoint": "FastAPI: commit() in a decorated view",  # tests/steps/test_fastapi_sessions.py
     "failed_commit_in_view": "Flask: a failed commit",
     "statement_events": "SQLAlchemy: a task on a plain session",
     "two_phase_events": "SQLAlchemy: two-phase events",

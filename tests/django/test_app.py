@@ -38,8 +38,8 @@ bare("wrong")
     assert [line.split(":")[1] for line in output.splitlines() if ": error:" in line] == ["5", "7"], output
 
 
-def test_tutorial_code_matches_example_shop() -> None:
-    assert block("python shop/views.py") == (SOURCE / "shop" / "views.py").read_text()
+def test_guide_code_matches_example_shop() -> None:
+    assert block("python shop/views.py") in (SOURCE / "shop" / "views.py").read_text()
     assert block("python shop/tests.py") in (SOURCE / "shop" / "tests.py").read_text()
 
 

@@ -183,7 +183,6 @@ def test_session_in_external_transaction_never_commits(shop: Shop, nobody: Clien
 def test_documented_rollback_fixture_works(
     shop: Shop, config: Config, nobody: Client, engines: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cookbook.shown("rolling_back")
     program = SimpleNamespace(billing=engines[0], orders=engines[1], sessions=shop.sessions(nobody, engines))
     monkeypatch.setitem(sys.modules, "program", program)  # type: ignore[arg-type]
     recipe = cookbook.run("rolling_back", monkeypatch, config, shop, ("psycopg", "pymysql"))

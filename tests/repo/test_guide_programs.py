@@ -168,13 +168,36 @@ def test_outbox_guide_handles_each_message_once(project: Project) -> None:
         assert shop.execute("SELECT count(*) FROM invoices").fetchone() == (2,)
 
 
+DELIVER_TWICE = """
+from types import SimpleNamespace
+
+from psycopg_pool import ConnectionPool
+
+from raftcoord import Client
+
+databases = {
+    "billing": "postgresql://app@localhost/billing",
+    "orders": "postgresql://app@localhost/orders",
+}
+message = SimpleNamespace(
+    id="m1", customer="alice", amount=10, ack=lambda: print("acknowledged")
+)
+with (
+    ConnectionPool(databases["billing"]) as billing_pool,
+    ConnectionPool(databases["orders"]) as orders_pool,
+    Client.local("raftcoord-data", resources=databases, home="orders") as client,
+):
+    consume(client, [message, message])
+"""
+
+
 def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) -> None:
     urls = {name: postgresql.create_database(f"{name}_{secrets.token_hex(4)}") for name in ("billing", "orders")}
     billing, orders = (project.stack.enter_context(psycopg.connect(url, autocommit=True)) for url in urls.values())
     billing.execute("CREATE TABLE accounts AS SELECT 'alice' AS name, 100 AS amount")
     orders.execute("CREATE TABLE orders (message TEXT, amount INTEGER)")
     project.start(**urls)
-    code = block("python consume databases") + block("python deliver twice")
+    code = block("python consume databases") + DELIVER_TWICE
     code = re.sub(r"postgresql://app@localhost/(\w+)", lambda found: urls[found[1]], code)
     assert project.run(code) == "acknowledged\n" * 2
     assert billing.execute("SELECT amount FROM accounts").fetchall() == [(90,)]

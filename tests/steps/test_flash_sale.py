@@ -1,4 +1,4 @@
-"""The code of flash-sale.md and its examples, with concurrent buyers and kill -9. flash_sale.py has the checks."""
+"""The recipes for flash sales, with concurrent buyers and kill -9. flash_sale.py has the checks."""
 
 import itertools
 import secrets
@@ -23,6 +23,23 @@ CASES = [
     pytest.param(*case, marks=() if case in PAIRWISE else pytest.mark.nightly)
     for case in itertools.product(("units", "holds"), ("django", "sqlalchemy"), ("postgresql", "mysql"))
 ]
+VIEW = """
+from django.http import JsonResponse
+from django.views.decorators.http import require_POST
+
+from payments import charge
+from raftcoord.django import Refused, atomic, tx
+from shop.models import Order, take_unit
+
+@require_POST
+@atomic(key="Idempotency-Key", timeout=30)
+def buy(request, item):
+    if not take_unit(item):
+        raise Refused("sold out")
+    charge_id = tx.step(charge, request.POST["card"], 950)
+    order = Order.objects.create(item=item, charge=charge_id)
+    return JsonResponse({"order": order.id}, status=201)
+"""
 ORDER = {
     "django": """
 class Order(models.Model):
@@ -69,7 +86,8 @@ def test_each_unit_is_sold_and_paid_once(
         cluster = f"raftcoord://{request.getfixturevalue('config').nodes[0].client}"
     databases = {"default": entry(server, name) | {"ATOMIC_REQUESTS": True}}
     alias = (HOLDS / "django_settings.py").read_text() if recipe == "holds" else ""
-    models = (HOLDS / f"{framework}_holds.py").read_text() if recipe == "holds" else block(f"python {framework} units")
+    is_in_guide = (framework, recipe) == ("django", "units")
+    models = block("python django units") if is_in_guide else (HOLDS / f"{framework}_{recipe}.py").read_text()
     engine_url = url.replace(":", "+pymysql:" if database == "mysql" else "+psycopg:", 1)
     (tmp_path / "shop").mkdir()
     for path, code in {
@@ -78,7 +96,7 @@ def test_each_unit_is_sold_and_paid_once(
         "db.py": f"from sqlalchemy.orm import declarative_base\nBase, URL = declarative_base(), {engine_url!r}",
         "shop/__init__.py": "",
         "shop/models.py": models + ORDER[framework],
-        "shop/views.py": block("python django sale"),
+        "shop/views.py": VIEW,
     }.items():
         (tmp_path / path).write_text(code)
     environment = program_environment() | {"RAFTCOORD_URL": cluster}

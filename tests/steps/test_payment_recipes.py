@@ -13,6 +13,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.django.example import Example, entry
 from tests.steps.stripe_accounts import CLIENT_SECRET, StripeAccounts
 from tests.support.pages import block
+from tests.support.paths import ROOT
 from tests.support.until import until
 
 pytestmark = pytest.mark.slow("it runs a Django project")
@@ -84,9 +85,9 @@ def shop(tmp_path: Path, postgresql: DatabaseServer, database: str) -> Example:
         "shop/models.py": MODELS,
         "shop/urls.py": URLS,
         "shop/merchants.py": block("python shop/merchants.py"),
-        "shop/payments.py": block("python shop/payments.py with merchants"),
+        "shop/payments.py": (ROOT / "docs/examples/stripe_shop/merchant_payments.py").read_text(),
         "shop/views.py": block("python shop/views.py with declines"),
-        "conftest.py": block("python conftest.py for pytest-django"),
+        "pytest.ini": block("ini pytest.ini"),
     }.items():
         (shop.path / name).write_text(code)
     return shop

@@ -33,7 +33,7 @@ from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
-PAGE = ROOT / "docs" / "guides" / "exactly-once.md"
+PAGE = ROOT / "docs" / "guides" / "steps.md"
 AMOUNT = 10
 START = 1_000_000
 TABLES = {

@@ -16,6 +16,16 @@ ENVIRONMENT = {
 }
 """Disables plugin autoloading, so that the tests behave the same whether or not raftcoord is installed."""
 
+IN_DOUBT_TEST = """
+def test_in_doubt_order_is_resolved(shop, raftcoord_cluster):
+    raftcoord_cluster.fail_next("after-decision")
+    with closing(sqlite3.connect(shop.path)) as db, pytest.raises(raftcoord.InDoubt):
+        with shop.client.transaction(timeout=2) as tx:
+            txid = tx.txid  # makes the nodes decide
+            tx.enlist(db, "orders").execute("INSERT INTO orders VALUES ('free')")
+    assert shop.client.resolve(txid)
+"""
+
 
 def pytest_in(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-W", "error", "-m", "pytest", "-q", "-p", "raftcoord.testing.plugin", *arguments]
@@ -27,7 +37,7 @@ def pytest_in(directory: Path, *arguments: str) -> subprocess.CompletedProcess[s
 @pytest.mark.nightly
 def test_documented_in_doubt_tests_pass(tmp_path: Path) -> None:
     (tmp_path / "payments.py").write_text(block("python payments.py"))
-    (tmp_path / "test_shop.py").write_text(block("python test_checkout.py", "# test") + block("python in doubt"))
+    (tmp_path / "test_shop.py").write_text(block("python test_checkout.py", "# test") + IN_DOUBT_TEST)
     done = pytest_in(tmp_path)
     assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout + done.stderr
 

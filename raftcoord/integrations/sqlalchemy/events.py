@@ -1,5 +1,9 @@
 """Fires the two-phase events of branches, and delays a joined session's last events until its caller has ended.
 
+A branch fires begin_twophase, prepare_twophase, and then commit_twophase or rollback_twophase. These are not the
+outcome: rollback_twophase also fires if it is unknown, and a joined view fires commit_twophase before its caller has
+decided.
+
 In a joined transaction, SQLAlchemy treats the prepare as the commit. raftcoord's own listeners run then, and the others
 run in a hook. They receive the request's session, which is usually closed by then. If the session has begun other work,
 they receive a substitute with the request's ``info``.
