@@ -1,7 +1,7 @@
 """Prevents Alembic's autogenerate from dropping raftcoord's tables, which are not in your models.
 
 Alembic 1.18 and later load this module as a plugin if raftcoord is installed in the same environment. With an earlier
-release, or with `autogenerate_plugins` that omit `alembic.autogenerate.*`, pass `include_name` to `context.configure`.
+release, or with ``autogenerate_plugins`` that omit ``alembic.autogenerate.*``, use ``include_name``.
 """
 
 # `import alembic` loads this module, so importing Alembic at the top level would be circular.
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 __all__ = ["include_name"]
 
 _PLUGIN_NAME: Final = "alembic.autogenerate.raftcoord"
-"""The entry point's name. By default, Alembic uses only the plugins that match `alembic.autogenerate.*`."""
+"""The entry point's name. By default, Alembic uses only the plugins that match ``alembic.autogenerate.*``."""
 
 _TABLES: Final = frozenset(
     {
@@ -49,8 +49,8 @@ _log: Final = logging.getLogger(_PLUGIN_NAME)  # Alembic's stock configuration p
 def include_name(name: str | None, type_: str, parent_names: Mapping[str, str | None]) -> bool:
     """Return False for raftcoord's tables, and True for every other name.
 
-    Pass it to Alembic's `context.configure`, or to Flask-Migrate's `Migrate`, as `include_name`. If you have your own
-    filter, call this function from it.
+    Pass it to Alembic's ``context.configure``, or to Flask-Migrate's ``Migrate``, as ``include_name``. If you have your
+    own filter, call this function from it.
 
     Args:
         name: The name of an object in the database.
