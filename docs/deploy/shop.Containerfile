@@ -1,4 +1,4 @@
-# The tutorial's shop, for its web process and its worker. From the top of the repository, after scripts/release:
+# The example shop, for its web process and its worker. From the top of the repository, after scripts/release:
 #
 #   podman build -t shop --build-context dist=dist -f docs/deploy/shop.Containerfile docs/examples/django_shop
 

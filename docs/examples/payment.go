@@ -1,4 +1,4 @@
-// Payment as a participant, in Go 1.21 or newer, with the standard library alone.
+// Payment as a participant, in Go 1.27 or newer, with the standard library alone.
 //
 //	go run payment.go 8082 payment.log
 //

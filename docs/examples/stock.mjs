@@ -1,4 +1,4 @@
-// Stock as a participant, in Node.js 18 or newer, without any package.
+// Stock as a participant, in Node.js 26 or newer, without any package.
 //
 //     node stock.mjs 8081 stock.log
 //

@@ -1,4 +1,4 @@
-# Three nodes with TLS, the resolver and the tutorial's shop on one machine. docs/operations/containers.md has the steps.
+# Three nodes with TLS, the resolver and the example shop on one machine. docs/operations/containers.md has the steps.
 #
 # To change credentials, run `raftcoord certs` through the service `certs`. The nodes read the changed files within seconds:
 #

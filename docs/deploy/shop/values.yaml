@@ -1,4 +1,4 @@
-# The chart's values for the tutorial's shop.
+# The chart's values for the example shop.
 cluster: shop
 clients: [shop]
 

@@ -1,4 +1,4 @@
-# The web process of the tutorial's shop. Its pods store nothing, so you can run any number of them.
+# The web process of the example shop. Its pods store nothing, so you can run any number of them.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-// The loyalty points service, for Node.js 20 or newer and PostgreSQL. Start it with `python run.py --points URL`.
+// The loyalty points service, for Node.js 26 or newer and PostgreSQL. Start it with `python run.py --points URL`.
 import http from "node:http";
 import { json } from "node:stream/consumers";
 import pg from "pg";

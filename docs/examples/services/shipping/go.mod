@@ -1,5 +1,5 @@
 module shipping
 
-go 1.21
+go 1.27
 
 require github.com/lib/pq v1.10.9

@@ -1,4 +1,4 @@
-// The shipping service, for Go 1.21 or newer and PostgreSQL. Start it with `python run.py --shipping URL`.
+// The shipping service, for Go 1.27 or newer and PostgreSQL. Start it with `python run.py --shipping URL`.
 // For a server without TLS, end the URL with ?sslmode=disable.
 package main
 
