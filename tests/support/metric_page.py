@@ -59,7 +59,7 @@ _PROCEDURES: Final = {
     "RaftcoordConnectionLimit": "[Configuration](configuration.md)",
     "RaftcoordElections": "[Configuration](configuration.md)",
     "RaftcoordClock": "[Clocks](../operations/troubleshoot.md#a-clock-is-wrong)",
-    "RaftcoordCertificate": "[Renewal](../operations/security.md#renew-certificates)",
+    "RaftcoordCertificate": "[Renewal](../operations/security.md#renew-the-certificates)",
     "RaftcoordPreparedTooLong": "[Participants](../operations/troubleshoot.md#a-confirm-that-always-fails)",
     "RaftcoordParticipantFailing": "[Exceptions](participants.md#exceptions)",
     "RaftcoordLostCommits": "[Lost commits](../operations/backup.md#a-store-has-lost-commits)",
