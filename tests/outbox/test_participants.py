@@ -1,4 +1,4 @@
-"""A participant sends mail as "Publish from a participant" in docs/reference/outbox.md describes."""
+"""A participant sends mail as "Publish from a participant" in docs/guides/outbox.md describes."""
 
 import json
 import os
@@ -94,7 +94,7 @@ def write_programs(directory: Path, kind: str) -> None:
             define="async def",
             session="session",
             execute="await session.execute",
-            put=block("python put_async"),
+            put=block("python put").replace("put(connection", "await put_async(session"),
             sessions='async_sessionmaker(create_async_engine("sqlite+aiosqlite:///seats.db"))',
         )
     (directory / "seats.py").write_text(seats)

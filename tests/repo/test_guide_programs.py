@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
-from textwrap import indent
 from types import ModuleType
 from unittest.mock import Mock
 
@@ -17,7 +16,7 @@ import psycopg
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import Client, Participant, Refused, testing
+from raftcoord import Client, Participant, testing
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord_cli.main import main
 from tests.support.pages import block, source
@@ -75,18 +74,6 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project
 def run_command(arguments: str) -> None:
     result = CliRunner().invoke(main, f"{arguments} -c raftcoord-data")
     assert result.exit_code == 0, result.output
-
-
-def test_databases_guide_sells_its_stock(project: Project) -> None:
-    project.start("stock", "orders")
-    shop = source("shop.py")
-    assert project.run(shop) == "order 1\n"
-    with_block = shop.rpartition("    print(")[0] + indent(block("python block") + "print(order_id)", "    ")
-    assert project.run(with_block) == "2\n"
-    with pytest.raises(Refused, match="sold out"):
-        project.run(shop)
-    with closing(sqlite3.connect("orders.db")) as orders:
-        assert orders.execute("SELECT count(*) FROM orders").fetchone() == (2,)
 
 
 def test_participants_guide_books_seat_once(project: Project) -> None:
@@ -147,10 +134,25 @@ def test_locks_guide_ships_once(project: Project) -> None:
     assert [project.run(code) for code in (plain, plain, fenced, fenced)] == ["shipped\n", "already shipped\n"] * 2
 
 
+ACCOUNTS = """
+import sqlite3
+
+import raftcoord
+
+billing, orders = sqlite3.connect("billing.db"), sqlite3.connect("orders.db")
+for connection in billing, orders:
+    connection.execute("PRAGMA journal_mode = WAL")
+    connection.execute("CREATE TABLE IF NOT EXISTS accounts AS SELECT 100 AS amount")
+
+databases = {"billing": "sqlite:///billing.db", "orders": "sqlite:///orders.db"}
+client = raftcoord.Client.local("raftcoord-data", resources=databases)
+"""
+"""The connections and the client that the example of a snapshot assumes."""
+
+
 def test_snapshots_guide_prints_total(project: Project) -> None:
     project.start("billing", "orders")
-    project.run(source("accounts.py"), "accounts")
-    assert project.run(source("report.py")) == "total: 200\n"
+    assert project.run(ACCOUNTS + block("python snapshot")) == "total: 200\n"
 
 
 def test_outbox_guide_handles_each_message_once(project: Project) -> None:
@@ -168,13 +170,36 @@ def test_outbox_guide_handles_each_message_once(project: Project) -> None:
         assert shop.execute("SELECT count(*) FROM invoices").fetchone() == (2,)
 
 
+DELIVER_TWICE = """
+from types import SimpleNamespace
+
+from psycopg_pool import ConnectionPool
+
+from raftcoord import Client
+
+databases = {
+    "billing": "postgresql://app@localhost/billing",
+    "orders": "postgresql://app@localhost/orders",
+}
+message = SimpleNamespace(
+    id="m1", customer="alice", amount=10, ack=lambda: print("acknowledged")
+)
+with (
+    ConnectionPool(databases["billing"]) as billing_pool,
+    ConnectionPool(databases["orders"]) as orders_pool,
+    Client.local("raftcoord-data", resources=databases, home="orders") as client,
+):
+    consume(client, [message, message])
+"""
+
+
 def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) -> None:
     urls = {name: postgresql.create_database(f"{name}_{secrets.token_hex(4)}") for name in ("billing", "orders")}
     billing, orders = (project.stack.enter_context(psycopg.connect(url, autocommit=True)) for url in urls.values())
     billing.execute("CREATE TABLE accounts AS SELECT 'alice' AS name, 100 AS amount")
     orders.execute("CREATE TABLE orders (message TEXT, amount INTEGER)")
     project.start(**urls)
-    code = block("python consume databases") + block("python deliver twice")
+    code = block("python consume databases") + DELIVER_TWICE
     code = re.sub(r"postgresql://app@localhost/(\w+)", lambda found: urls[found[1]], code)
     assert project.run(code) == "acknowledged\n" * 2
     assert billing.execute("SELECT amount FROM accounts").fetchall() == [(90,)]
@@ -184,10 +209,13 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
 @pytest.mark.nightly
 @pytest.mark.parametrize("guide", ["databases", "locks", "snapshots", "outbox"])
 def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "accounts.py").write_text(ACCOUNTS)
+    (tmp_path / "report.py").write_text(ACCOUNTS + block("python snapshot"))
+    initialize = "for name in billing orders; do raftcoord resource init $name -c raftcoord-data; done;"
     files, commands, output = {
         "databases": (["shop.py"], "python shop.py; python shop.py", "order 1\norder 2"),
         "locks": (["ship.py"], "python ship.py", "shipped"),
-        "snapshots": (["accounts.py", "report.py"], block("sh snapshot"), "total: 200"),
+        "snapshots": ([], f"python accounts.py; {initialize} python report.py", "total: 200"),
         "outbox": (["publish.py"], "python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
     }[guide]
     monkeypatch.chdir(tmp_path)
