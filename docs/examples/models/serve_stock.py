@@ -8,5 +8,5 @@ from raftcoord.participants.serve import serve
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 
 engine = create_engine("sqlite:///stock.db")
-Base.metadata.create_all(engine)
+Base.metadata.create_all(engine)  # omit this if you use Alembic
 serve(lambda: Stock("stock", SqlAlchemyDatabase(sessionmaker(engine))), "stock")

@@ -90,7 +90,7 @@ class WorkloadTrial(Trial):
             )
         spared = [name for name in self.cluster.participants if name not in self.cluster.participant_faults]
         if self.cluster.participant_faults and spared:
-            gaps[f"a fault of {' and '.join(spared)}"] = "the drill had too few rounds"
+            gaps[f"a fault of {' and '.join(spared)}"] = "the drill had too few rounds; raise --rounds or --duration"
         return gaps
 
     @override
