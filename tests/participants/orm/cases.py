@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -508,6 +509,45 @@ def test_engine_listeners_run_in_each_request_and_its_pool_stays_free(shop: Shop
     event.listen(service.engine, "begin", lambda db: begun.extend(db.exec_driver_sql("SELECT 1")))
     assert shop.order(participant)
     assert (len(begun), service.engine.pool.checkedout()) == (2, 0)
+
+
+# -- a SQLite file that is replaced
+
+
+def replace_with_copy(file: Path) -> None:
+    """Restore a current backup. The old -wal file goes too, because SQLite would apply it to the new file."""
+    backup = file.with_name("backup.db")
+    with closing(sqlite3.connect(file)) as source, closing(sqlite3.connect(backup)) as target:
+        source.backup(target)
+    for suffix in ("-wal", "-shm"):
+        Path(f"{file}{suffix}").unlink(missing_ok=True)
+    backup.replace(file)
+
+
+@pytest.mark.skipif(KIND != "sqlite", reason="it concerns SQLite")
+@pytest.mark.parametrize("journal_mode", ["WAL", "DELETE"])
+@pytest.mark.parametrize("moment", ["before the request", "during the function"])
+def test_commit_reaches_replaced_file(shop: Shop, tmp_path: Path, journal_mode: str, moment: str) -> None:
+    file = tmp_path / "stock.db"
+    with closing(sqlite3.connect(file)) as db:
+        db.executescript(f"PRAGMA journal_mode = {journal_mode}; CREATE TABLE items (id INTEGER, amount INTEGER)")
+    pending = [file] if moment == "during the function" else []
+
+    def confirm(db: Any) -> None:
+        if pending:
+            replace_with_copy(pending.pop())
+        service.add(db, 2)
+
+    try:
+        participant = shop.create(service.make_adapter(f"sqlite:///{file}"), confirm=confirm)
+        prepare = new_prepare()
+        assert shop.send(participant, prepare) == Vote.yes()
+        if not pending:
+            replace_with_copy(file)
+        assert any(shop.send(participant, Commit(prepare.txid)) is None for _ in range(3))
+        assert rows(f"sqlite:///{file}", "SELECT id FROM items") == [(2,)]
+    finally:
+        service.make_adapter(URL)  # the other tests share the service
 
 
 # -- the conformance checks
