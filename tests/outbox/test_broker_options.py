@@ -85,7 +85,7 @@ def test_nats_logs_in_with_credentials_file(option: str, start: Start, tmp_path:
     (tmp_path / "login").write_text(content)
     broker = start(Nats, "-c", tmp_path / "conf", has_topic=False)
     refused(broker.url, "uthorization")
-    refused(f"{broker.url}?{option}={tmp_path}/login", "no JetStream stream")
+    refused(f"{broker.url}?{option}={tmp_path}/login", "no JetStream stream|JetStream not enabled")
 
 
 @pytest.mark.parametrize(

@@ -135,15 +135,41 @@ def test_nats_memory_stream_gets_no_message_until_risk_is_accepted(start: Start)
     assert len(broker.messages()) == 1
 
 
-def test_nats_user_needs_only_its_subject(start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    users = [{"user": "admin"}, {"user": "bob", "password": "b", "permissions": {"publish": "orders"}}]
+@pytest.mark.slow("a request without permission ends only at its timeout")
+def test_nats_user_needs_stream_list_unless_risk_is_accepted(start: Start, tmp_path: Path) -> None:
+    users = [
+        {"user": "admin"},
+        {"user": "bob", "password": "b", "permissions": {"publish": "orders"}},
+        {"user": "ann", "password": "a", "permissions": {"publish": ["orders", "$JS.API.STREAM.LIST"]}},
+    ]
     (tmp_path / "conf").write_text(json.dumps({"authorization": {"users": users}, "no_auth_user": "admin"}, indent=1))
     broker = start(Nats, "-c", tmp_path / "conf")
     with closing(broker_for(broker.url.replace("//", "//bob:b@"))) as adapter:
-        for _ in range(2):
+        why = refusal(adapter)
+    assert "$JS.API.STREAM.LIST" in why
+    assert ACCEPT in why
+    assert broker.messages() == []
+    for url in (broker.url.replace("//", "//bob:b@") + ACCEPT, broker.url.replace("//", "//ann:a@")):
+        with closing(broker_for(url)) as adapter:
             adapter.send(message())
     assert len(broker.messages()) == 2
-    assert caplog.text.count("cannot check") == 1
+
+
+def test_nats_account_without_jetstream_is_refused(start: Start, tmp_path: Path) -> None:
+    accounts = {"shop": {"users": [{"user": "bob", "password": "b"}]}}
+    (tmp_path / "conf").write_text(json.dumps({"accounts": accounts}, indent=1))
+    broker = start(Nats, "-c", tmp_path / "conf", has_topic=False)
+    with closing(broker_for(broker.url.replace("//", "//bob:b@"))) as adapter:
+        assert "cannot check" in refusal(adapter)
+
+
+def test_nats_adapter_checks_stream_of_each_topic(start: Start) -> None:
+    broker = start(Nats)
+    asyncio.run(broker._with_stream(lambda js: js.add_stream(name="clicks", storage="memory")))
+    with closing(broker_for(broker.url)) as adapter:
+        adapter.send(message())
+        with pytest.raises(NotDelivered, match="storage: memory"):
+            adapter.send(message()._replace(topic="clicks"))
 
 
 def test_nats_duplicate_without_sequence_is_not_delivered(start: Start) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import json
-import logging
 import math
 import ssl
 from collections.abc import Mapping, Sequence
@@ -17,8 +16,6 @@ from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.targets import common
 from raftcoord.outbox.targets.urls import HOW_TO_ACCEPT_RISK, BrokerUrl
-
-log: Final = logging.getLogger("raftcoord.outbox")
 
 _KEY_FILES: Final = {"creds": "user_credentials", "nkey": "nkeys_seed"}
 """Maps URL options to the client's keyword arguments."""
@@ -74,7 +71,8 @@ class NatsSubject(common.AsyncAdapter):
         self._batches: dict[int, _Batch] = {}
         self._numbers = itertools.count()
         self._check_durability = parts.check_durability
-        self._next_storage_check = -math.inf
+        self._next_storage_checks: dict[str, float] = {}
+        """The loop's time at which each subject's stream must be checked again."""
         super().__init__()
 
     async def _connect(self) -> Any:
@@ -126,35 +124,43 @@ class NatsSubject(common.AsyncAdapter):
             self._close_in_background(client.close())
             raise NotDelivered("there is no connection to NATS: no server responded in time")
         self._inbox = inbox
-        self._next_storage_check = -math.inf
+        self._next_storage_checks.clear()
         return client
 
     async def _check_storage(self, client: Any, subject: str) -> None:
-        """Raise TargetBusy if the stream of ``subject`` keeps its messages only in memory."""
+        """Raise TargetBusy if the stream of ``subject`` keeps its messages only in memory, or cannot be checked."""
         now = asyncio.get_running_loop().time()
-        if not self._check_durability or now < self._next_storage_check:
+        if not self._check_durability or now < self._next_storage_checks.get(subject, -math.inf):
             return
-        request = json.dumps({"subject": subject}).encode()
-        try:
-            response = await client.request(_LIST_STREAMS, request, timeout=_LIST_TIMEOUT_S)
-        except self._nats.errors.TimeoutError, self._nats.errors.NoRespondersError:
-            # A user that may only publish gets no response, and each further request would delay a batch.
-            self._next_storage_check = math.inf
-            log.warning(
-                "the relay cannot check that NATS stores %r in files, because %s got no response. It sends the "
-                "messages anyway. Check that its user may publish to that subject",
-                subject,
-                _LIST_STREAMS,
-            )
-            return
-        for stream in json.loads(response.data).get("streams") or ():
+        for stream in await self._list_streams(client, subject):
             if stream["config"]["storage"] == "memory":
                 raise TargetBusy(
                     f"NATS can lose acknowledged messages (the stream {stream['config']['name']!r} has storage: "
                     "memory). Deleting a stream deletes its messages, so first let its consumers finish. Then create "
                     f"it again with storage: file. On a laptop, {HOW_TO_ACCEPT_RISK} to accept the risk"
                 )
-            self._next_storage_check = now + _STORAGE_CHECK_INTERVAL_S
+            self._next_storage_checks[subject] = now + _STORAGE_CHECK_INTERVAL_S
+
+    async def _list_streams(self, client: Any, subject: str) -> list[Any]:
+        """Return the streams that store ``subject``. Raises TargetBusy if NATS does not list them."""
+        request = json.dumps({"subject": subject}).encode()
+        try:
+            response = await client.request(_LIST_STREAMS, request, timeout=_LIST_TIMEOUT_S)
+        except self._nats.errors.TimeoutError:
+            if client is self._client:
+                self._disconnect()  # the server may be cut off, while another one works
+            why = f"{_LIST_STREAMS} got no response. If JetStream is running, let the relay's user publish to it"
+        except self._nats.errors.NoRespondersError:
+            why = "JetStream is not enabled for the relay's user, or has not started"
+        else:
+            content = json.loads(response.data)
+            if "error" not in content:
+                return content.get("streams") or []
+            why = content["error"].get("description", "JetStream has returned an error")
+        raise TargetBusy(
+            f"the relay cannot check that NATS stores {subject!r} in files: {why}. To send without the check, "
+            f"{HOW_TO_ACCEPT_RISK}"
+        )
 
     async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
         client, number, self._last_error = await self._connect(), next(self._numbers), ""
