@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,10 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str
     """Make the module of the parameter the only installed driver. Returns its kind of database."""
     import_or_skip(request.param)
     return the_only(request.param, monkeypatch)
+
+
+def is_pymysql(kind: str) -> bool:
+    return registry.get_database(kind).drivers[0].name == "pymysql"
 
 
 def query_row(url: str, sql: str = "SELECT 1") -> tuple[Any, ...]:
@@ -107,32 +112,44 @@ def tls_postgresql(postgresql: DatabaseServer, files: Path) -> Iterator[Database
 @pytest.mark.parametrize("kind", MARIADB, indirect=True)
 class TestMariaDb:
     def test_server_without_tls_is_refused(self, kind: str, mariadb: DatabaseServer, files: Path) -> None:
+        """The server counts each login of the unknown user."""
+        count_logins = partial(query_row, mariadb.url(), "SHOW GLOBAL STATUS LIKE 'Access_denied_errors'")
+        before = count_logins()
         for options in ("ssl=true", "ssl-mode=REQUIRED", "ssl_verify_cert=True", f"ssl_ca={files}/ca.pem"):
-            with pytest.raises(ConnectionLost, match=r"TLS|SSL"):
-                query_row(f"{mariadb.url()}?{options}")
+            with pytest.raises((ConnectionLost, ConfigError), match=r"TLS|SSL"):
+                query_row(f"{mariadb.url().replace('root@', 'unknown:secret@')}?{options}")
+        assert count_logins() == before
         assert query_row(f"{mariadb.url()}?ssl_mode=preferred") == (1,)
 
     def test_ca_and_hostname_are_verified(self, kind: str, tls_mariadb: DatabaseServer, files: Path) -> None:
         by_number = tls_mariadb.url()
         by_name = by_number.replace("127.0.0.1", "localhost")
         cipher, ca = "SHOW SESSION STATUS LIKE 'Ssl_cipher'", f"ssl_ca={files}/ca.pem"
-        if (
-            registry.get_database(kind).drivers[0].name == "pymysql"
-        ):  # the C library takes localhost for its Unix socket
+        if is_pymysql(kind):  # the C library takes localhost for its Unix socket
             assert query_row(f"{by_name}?{ca}&ssl_verify_identity=true", cipher)[1]
             assert query_row(f"{by_number}?{ca}", cipher)[1]
-        assert query_row(f"{by_number}?ssl_ca={files}/other.pem&ssl_verify_cert=false", cipher)[1]
         assert not query_row(f"{by_number}?ssl_disabled=true", cipher)[1]
         for options in (f"ssl_ca={files}/other.pem", f"{ca}&ssl_verify_identity=1", "ssl_mode=VERIFY_CA"):
             with pytest.raises(ConnectionLost, match=r"TLS|SSL"):
                 query_row(f"{by_number}?{options}")
 
+    def test_tls_without_verification_needs_driver_that_enforces_it(
+        self, kind: str, tls_mariadb: DatabaseServer, files: Path
+    ) -> None:
+        url = f"{tls_mariadb.url()}?ssl_ca={files}/other.pem&ssl_verify_cert=false"
+        if is_pymysql(kind):
+            assert query_row(url, "SHOW SESSION STATUS LIKE 'Ssl_cipher'")[1]
+        else:
+            with pytest.raises(ConfigError, match="pip install PyMySQL"):
+                query_row(url)
+
     def test_client_certificate_is_sent(self, kind: str, tls_mariadb: DatabaseServer, files: Path) -> None:
         query_row(tls_mariadb.url(), "CREATE USER IF NOT EXISTS app@'127.0.0.1' REQUIRE X509")
-        url = tls_mariadb.url().replace("root@", "app@")
-        with pytest.raises(ConnectionLost):
-            query_row(f"{url}?ssl=true")
-        assert query_row(f"{url}?ssl_cert={files}/app.pem&ssl_key={files}/app.key") == (1,)
+        # The C library verifies the host name, but uses its Unix socket for "localhost". %4C stays an uppercase L.
+        url = tls_mariadb.url().replace("root@127.0.0.1", "app@%4COCALHOST") + f"?ssl_ca={files}/ca.pem"
+        with pytest.raises(ConnectionLost, match="Access denied"):
+            query_row(url)
+        assert query_row(f"{url}&ssl_cert={files}/app.pem&ssl_key={files}/app.key") == (1,)
 
     def test_init_command_cannot_enable_dirty_reads(self, kind: str, mariadb: DatabaseServer) -> None:
         url = f"{mariadb.url()}?charset=utf8mb4&init_command=SET+@n=7,tx_isolation='READ-UNCOMMITTED'"
