@@ -4,6 +4,8 @@ Alembic 1.18 and later load this module as a plugin if raftcoord is installed in
 release, or with ``autogenerate_plugins`` that omit ``alembic.autogenerate.*``, use ``include_name``.
 """
 
+from __future__ import annotations
+
 # `import alembic` loads this module, so importing Alembic at the top level would be circular.
 import logging
 from collections.abc import Iterator, Mapping
