@@ -152,18 +152,38 @@ class Delivery:
         """Deliver the outcome that ``asker`` has queried, if another instance is the voter.
 
         ``on_result`` receives whether that is the case. Otherwise ``asker`` may apply the outcome itself.
+
+        Most queries come from sweeps, which also list the running transactions of other instances. Those commits are
+        acknowledged in a moment, and then have no voter. The search therefore starts after a delay.
         """
 
         def on_voter(voter: ParticipantSession | None) -> None:
             is_deferred = voter is not None and voter.instance != asker.instance
-            if is_deferred:  # the delivery moves to another instance if the voter does not finish
-                self.deliver(txid, verdict, asker.name)
+            if voter is not None and is_deferred and not self.is_delivering(txid, asker.name):
+                voter.votes.add(txid, voter)  # so that the delivery needs no second search
+                self.deliver(txid, verdict, asker.name)  # it moves to another instance if the voter does not finish
             on_result(is_deferred)
 
-        if self.voters.needs_search(asker.name):
-            self.voters.search(asker.name, txid, on_voter)
+        def needs_search() -> bool:
+            # An acknowledged abort can still have a voter, because a late prepare can follow it.
+            is_finished = verdict is Verdict.COMMIT and self.is_acknowledged(txid, asker.name)
+            return not is_finished and self.voters.needs_search(asker.name)
+
+        def search_if_needed() -> None:
+            if needs_search():
+                self.voters.search(asker.name, txid, on_voter)
+            else:
+                on_result(False)
+
+        if needs_search():
+            self.timers.call_after(2 * self.voters.compute_poll_interval_ms(asker.name), search_if_needed)
         else:
             on_result(False)
+
+    def is_acknowledged(self, txid: TxId, branch: str) -> bool:
+        """Return whether the ledger lists ``branch`` as finished. Another node may have delivered the outcome."""
+        decision = self.replica.ledger.decision(txid)
+        return decision is not None and branch in decision.branches and branch not in decision.outstanding
 
     def count_pending(self, branch: str) -> int:
         """Return the number of outcomes that ``branch`` has not acknowledged to this node."""
@@ -461,9 +481,7 @@ class _DeliveryQueue:
         return self._delivery.replica.ledger.state(txid) is State.FORGOTTEN
 
     def _is_acknowledged(self, outcome: _PendingDelivery) -> bool:
-        """Return whether the ledger lists this branch as finished. Another node may have delivered the outcome."""
-        decision = self._delivery.replica.ledger.decision(outcome.txid)
-        return decision is not None and self._name in decision.branches and self._name not in decision.outstanding
+        return self._delivery.is_acknowledged(outcome.txid, self._name)
 
     def _end_attempt(self, outcome: _PendingDelivery) -> None:
         self._timers.cancel(outcome.timer)

@@ -3,10 +3,14 @@
 The node that requested a vote has a record of it (``sessions.VoteRecords``). Any other node, or the same one after a
 restart, asks the connected instances (api/voters.py). Nothing is stored: a voter that has crashed cannot finish its
 branches anyway.
+
+A poll costs one request for each instance. The more instances there are, the longer searches are gathered for a poll.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import batched
 from typing import Final, NamedTuple
 
 from raftcoord.api.voters import TXIDS_MAX
@@ -19,6 +23,12 @@ OnVoter = Callable[[ParticipantSession | None], None]
 
 _REPEAT_MS: Final = 100
 """The delay before a search is repeated, while an instance may be reconnecting (ms)."""
+
+_POLL_INTERVAL_MS_PER_INSTANCE: Final = 2
+"""This limits a node's polls to 500 requests per second for each participant, however many transactions need them."""
+
+_POLL_INTERVAL_MS_MAX: Final = 1_500
+"""A query for an outcome can wait for three intervals, and times out after 5 seconds."""
 
 
 class _Search(NamedTuple):
@@ -35,6 +45,7 @@ class Voters:
         self._timers = timers
         self._answer_ms = answer_ms
         self._queued: dict[str, list[_Search]] = {}
+        self._polled_at: dict[str, float] = {}
 
     def take_recorded(self, name: str, txid: TxId) -> ParticipantSession | None:
         """Return the recorded voter if it can finish the branch, and delete the record."""
@@ -49,22 +60,29 @@ class Voters:
             return True
         return len(sessions) > 1 and sessions[0].votes.can_be_searched
 
+    def compute_poll_interval_ms(self, name: str) -> int:
+        """Return the minimum time between two polls of the instances of ``name``."""
+        return min(_POLL_INTERVAL_MS_PER_INSTANCE * len(self._sessions.all_sessions(name)), _POLL_INTERVAL_MS_MAX)
+
     def search(self, name: str, txid: TxId, on_voter: OnVoter) -> None:
         """Ask the instances of ``name`` which has voted for ``txid``. ``on_voter`` is called after this returns."""
         self._enqueue(name, [_Search(txid, on_voter, self._timers.time() + RECONNECT_WAIT_S)])
 
     def _enqueue(self, name: str, searches: Sequence[_Search]) -> None:
         if name not in self._queued:
-            self._timers.call_after(0, partial(self._ask_instances, name))
+            due_at = self._polled_at.get(name, -math.inf) + self.compute_poll_interval_ms(name) / 1000
+            self._timers.call_at(max(due_at, self._timers.time()), partial(self._ask_instances, name))
         self._queued.setdefault(name, []).extend(searches)
 
     def _ask_instances(self, name: str) -> None:
-        searches = self._queued.pop(name)
+        self._polled_at[name] = now = self._timers.time()
+        by_txid: dict[TxId, list[_Search]] = {}
+        for search in self._queued.pop(name):
+            by_txid.setdefault(search.txid, []).append(search)
         asked = [session for session in self._sessions.all_sessions(name) if session.keeps_branches]
-        for start in range(0, len(searches), TXIDS_MAX):
-            batch = searches[start : start + TXIDS_MAX]
-            on_end = partial(self._end_searches, name, batch, self._timers.time())
-            _Poll([search.txid for search in batch], asked, self._timers, on_end).start(self._answer_ms)
+        for txids in batched(by_txid, TXIDS_MAX, strict=False):
+            searches = [search for txid in txids for search in by_txid[txid]]
+            _Poll(txids, asked, self._timers, partial(self._end_searches, name, searches, now)).start(self._answer_ms)
 
     def _end_searches(
         self, name: str, searches: Sequence[_Search], asked_at: float, voters: dict[TxId, ParticipantSession]
@@ -92,7 +110,7 @@ class _Poll:
         on_end: Callable[[dict[TxId, ParticipantSession]], None],
     ) -> None:
         self._txids = txids
-        self._awaited = list(sessions)
+        self._awaited = dict.fromkeys(sessions)
         self._timers = timers
         self._on_end = on_end
         self._voters: dict[TxId, ParticipantSession] = {}
@@ -107,7 +125,7 @@ class _Poll:
         if session not in self._awaited:  # the poll has timed out
             session.is_silent = False
             return
-        self._awaited.remove(session)
+        del self._awaited[session]
         for txid, age in ages.items():
             if txid not in self._ages or age > self._ages[txid]:
                 self._ages[txid] = age
