@@ -575,7 +575,7 @@ BAD: dict[str, list[list[Any]]] = {
         [None],
         [[]],
         *([{"limit": limit}] for limit in (0, limits.ROWS_MAX + 1, True, "7")),
-        *([{"state": state}] for state in ("undecided", 1, ["open"])),
+        *([{"state": state}] for state in ("unknown", 1, ["open"])),
         *([{"before": before}] for before in (b"x", "x", 7)),
         [{"order": "oldest"}],
     ],
