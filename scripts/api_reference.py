@@ -95,7 +95,10 @@ def markdown() -> dict[str, str]:
         pages[f"api/{name}"] = _page(parts)
         main_names = [f"`{each.name}`" for _, members in sections for each in members][:_MAIN_NAMES]
         rows.append(f"| [{title}](api/{name}.md) | {summary} | {', '.join(main_names)} |")
-    about = "[Concepts](../guides/concepts.md) defines the terms. These names are [stable](../operations/upgrade.md#stability)."
+    about = (
+        "[Concepts](../guides/concepts.md) defines the terms. "
+        "These names are [stable](../operations/upgrade.md#stability)."
+    )
     return {"api": _page(["# Python API", _GENERATED, "\n".join(rows), about, "## Overview", root.docstring]), **pages}
 
 

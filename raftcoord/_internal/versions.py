@@ -13,7 +13,7 @@ from raftcoord.errors import ConfigError
 
 TESTED: Final = {
     "Python": ("3.15", "3.16"),
-    "Django": ("5.2", "6.2"),
+    "Django": ("5.2.20", "6.2"),
     "fastapi": ("0.171", "0.172"),
     "SQLAlchemy": ("2.0.59", "2.2"),
     "psycopg": ("3.3", "3.4"),

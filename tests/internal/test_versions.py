@@ -38,7 +38,7 @@ def test_installed_versions_are_in_range() -> None:
     assert not versions.find_untested()
 
 
-@pytest.mark.parametrize(("version", "count"), [("5.1.13", 1), ("5.2", 0), ("5.10.1", 0), ("6.2a1", 1), ("10.0", 1)])
+@pytest.mark.parametrize(("version", "count"), [("5.1.13", 1), ("5.2.20", 0), ("5.10.1", 0), ("6.2a1", 1), ("10.0", 1)])
 def test_doctor_reports_untested_version(
     version: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
