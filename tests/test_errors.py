@@ -10,7 +10,7 @@ import pytest
 import raftcoord
 from raftcoord import Aborted, Declined, InDoubt, TxId
 from raftcoord.databases.programs import SqlError
-from raftcoord.errors import AbortCause, NotKnown, ParticipantUnavailable, RaftcoordError, TxidUsed
+from raftcoord.errors import AbortCause, DecisionLost, NotKnown, ParticipantUnavailable, RaftcoordError, TxidUsed
 from raftcoord.rpc.codes import RpcError
 
 TXID = TxId.parse("0123456789ab7def8123456789abcdef")
@@ -18,6 +18,7 @@ SPECIAL: dict[type[BaseException], Callable[[], BaseException]] = {
     Aborted: lambda: Aborted(TXID, "sold out", "warehouse", AbortCause.REFUSED),
     Declined: lambda: Declined("warehouse", "sold out"),
     InDoubt: lambda: InDoubt(TXID, "no node answered"),
+    DecisionLost: lambda: DecisionLost(TXID, "a majority has lost its data"),
     TxidUsed: lambda: TxidUsed("another transaction has used it", TXID, ("COMMITTED",)),
     ParticipantUnavailable: lambda: ParticipantUnavailable("busy", TXID, "warehouse", AbortCause.UNAVAILABLE),
     NotKnown: NotKnown,
