@@ -62,7 +62,8 @@ async def test_idle_latency_plot_has_labels_in_its_own_colours() -> None:
 async def test_search_finds_a_submit_by_its_key() -> None:
     async with served_over_http() as world:
         gap = KeyGap("upgrade", 1)
-        world.served.consensus.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, key_gap=gap))
+        for consensus in world.log.nodes:
+            consensus.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, key_gap=gap))
         for key in ("paid & open", "running"):
             digest = compute_key_digest(key).hex()
             bound = await world.post("bind_key", digest=digest, timeout_ms=60_000, created_ms=NOW_MS)
