@@ -6,6 +6,7 @@ Select one event with ``-m nightly -k lose_host``. ``pytest -s`` prints a transc
 import re
 import shutil
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -148,8 +149,8 @@ def lose_ledger(reader: Reader, lost: list[str]) -> Payments:
         erase_disks(reader, lost)
         reader.machines.destroy("admin")
         reader.machines.plug_in("admin")
-    for number in range(3):
-        add_request(reader.hosts.home("admin"), f"backlog {number}")
+    for _ in range(3):
+        add_request(reader.hosts.home("admin"), f"backlog {uuid.uuid4()}")
     for host in lost:
         reader.run(host, "boot")
     paid = reader.query(COMMITTED)[0]
