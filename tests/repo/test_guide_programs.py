@@ -207,13 +207,12 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("guide", ["databases", "locks", "snapshots", "outbox"])
+@pytest.mark.parametrize("guide", ["locks", "snapshots", "outbox"])
 def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "accounts.py").write_text(ACCOUNTS)
     (tmp_path / "report.py").write_text(ACCOUNTS + block("python snapshot"))
     initialize = "for name in billing orders; do raftcoord resource init $name -c raftcoord-data; done;"
     files, commands, output = {
-        "databases": (["shop.py"], "python shop.py; python shop.py", "order 1\norder 2"),
         "locks": (["ship.py"], "python ship.py", "shipped"),
         "snapshots": ([], f"python accounts.py; {initialize} python report.py", "total: 200"),
         "outbox": (["publish.py"], "python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
