@@ -19,6 +19,7 @@ from raftcoord.admin.doctor.stores.interface import Owner, StoredRow, Unreachabl
 from raftcoord.admin.instance_reader import InstanceReader, NotConnected
 from raftcoord.admin.stored_values import plain_as_json
 from raftcoord.api.answers import Row
+from raftcoord.bank.accounts import PreparedBranch
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, Overloaded, Unavailable
@@ -209,8 +210,8 @@ def _decode_branch(text: str) -> tuple[Any, Any]:
 
 def _decode_effect(record: bytes) -> Any:
     try:
-        _, keys, writes = msgpack.unpackb(record)
-        return plain_as_json({"locked": keys, "amounts_after_commit": dict(writes)})
+        digest, keys, writes = msgpack.unpackb(record)
+        return plain_as_json(PreparedBranch(digest, tuple(keys), dict(writes)).describe())
     except _DECODE_ERRORS:
         return {"unreadable": plain_as_json(record)}
 
