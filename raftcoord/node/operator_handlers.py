@@ -169,7 +169,7 @@ class OperatorHandlers:
         self._run_with_votes(partial(self._admission.forget, request.name, request.who), answer)
 
     def _run_with_votes(self, make_query: Callable[[VotesByNode, list[str]], Query[Any]], answer: OnAnswer) -> None:
-        """Run a query that takes the nodes' undecided votes, and the members that could not be asked for them."""
+        """Run a query that takes the nodes' undecided votes, and the members that did not report theirs."""
         members = self._replica.members
         others = [] if members is None else [name for name in members.names if name != self._node]
 

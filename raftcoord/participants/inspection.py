@@ -29,10 +29,10 @@ _REMEMBERED_BYTES_MAX: Final = 16 << 20
 """The memory for payloads that the store cannot return. At the limit, the oldest stay, because they may be stuck."""
 
 _RESPONSE_BYTES_MAX: Final = 256 << 10
-"""The size of a response with several payloads. A larger payload is sent alone."""
+"""The size of a response with several payloads. A larger payload gets its own response."""
 
 _READ_S: Final = 0.1
-"""How long one read may delay the participant's requests before it returns what it has (s)."""
+"""How long one read may delay the participant's requests before it returns the branches read so far (s)."""
 
 _OPEN_READS_MAX: Final = 8
 
