@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raftcoord.errors import ConfigError
 
-RELEASE: Final = "0.13.0"
+RELEASE: Final = "0.14.0"
 """The release of this code. The installed metadata can be missing, or belong to a release that was installed later."""
 
 OLDEST_RELEASE: Final = (0, 13)

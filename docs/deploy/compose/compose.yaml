@@ -20,7 +20,7 @@ name: raftcoord
 x-config: &config ./cluster.yaml:/etc/raftcoord/cluster.yaml:ro
 
 x-service: &service
-  image: &image raftcoord:0.13.0
+  image: &image raftcoord:0.14.0
   user: "10001:10001"
   read_only: true
   tmpfs: [/tmp]
