@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import Adapter
+from raftcoord.outbox.targets.common import BrokerAdapter
 from raftcoord.outbox.targets.kafka import KafkaTopic
 from raftcoord.outbox.targets.nats import NatsSubject
 from raftcoord.outbox.targets.rabbitmq import RabbitMqExchange
@@ -40,7 +41,7 @@ def adapter_for(
     return broker_for(url)
 
 
-def broker_for(url: str) -> Adapter:
+def broker_for(url: str) -> BrokerAdapter:
     """Return the Redis, Kafka, RabbitMQ or NATS adapter for ``url``. Raises ConfigError for any other scheme."""
     scheme = url.partition("://")[0]
     if scheme in ("redis", "rediss"):

@@ -168,3 +168,5 @@ def test_redis_cluster_is_detected_and_followed(start: Start) -> None:
         command(replica, "CONFIG", "SET", "appendfsync", "everysec")
         with pytest.raises(NotDelivered, match="appendfsync is everysec"):
             adapter.send(message())
+    with closing(broker_for(entry.url)) as adapter, pytest.raises(NotDelivered, match="appendfsync is everysec"):
+        adapter.check("orders")

@@ -9,7 +9,12 @@ from itertools import batched
 from pathlib import Path
 from typing import Final
 
-from raftcoord.admin.doctor.branch_readers import STATUS_BY_STATE, AccountsReader, describe_unconnected_state
+from raftcoord.admin.doctor.branch_readers import (
+    STATUS_BY_STATE,
+    AccountsReader,
+    Unreadable,
+    describe_unconnected_state,
+)
 from raftcoord.admin.doctor.stores.interface import Owner, Store
 from raftcoord.admin.doctor.stores.sql import SqlStore
 from raftcoord.core.participant import BranchState
@@ -68,7 +73,8 @@ def open_participant(
     return ParticipantReader(source, cluster, identity)
 
 
-def _open_store(source: ResourceConfig | StoreUrl) -> Store:
+def open_store(source: ResourceConfig | StoreUrl) -> Store:
+    """Connect to a participant's store. Raises RaftcoordError."""
     if isinstance(source, ResourceConfig):
         return SqlStore(source)
     try:  # the drivers are optional
@@ -94,7 +100,7 @@ class ParticipantReader:
 
     def __init__(self, source: ResourceConfig | StoreUrl, cluster: str, identity: str) -> None:
         self.name = str(source.name)
-        self._store = _open_store(source)
+        self._store = open_store(source)
         try:
             owners = self._store.list_owners(self.name, identity)
             self._owner = own = self._choose_owner(owners, cluster, identity)
@@ -172,7 +178,10 @@ class ParticipantReader:
 
     def find_risks(self) -> list[Finding]:
         """Return the store's unsafe settings, or [] if they cannot be read."""
-        return self._store.find_risks()
+        try:
+            return self._store.find_risks()
+        except Unreadable:
+            return []
 
     def has_joined_service(self) -> bool:
         return False

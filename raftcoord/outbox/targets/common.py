@@ -1,4 +1,4 @@
-"""Shared broker timeouts, and the base class for adapters with an asynchronous client."""
+"""Shared broker timeouts, and the base classes of the brokers' adapters."""
 
 import abc
 import asyncio
@@ -34,7 +34,15 @@ def format_error(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-class AsyncAdapter(BatchAdapter):
+class BrokerAdapter(BatchAdapter):
+    """The base class for the built-in adapters of brokers."""
+
+    @abc.abstractmethod
+    def check(self, topic: str) -> None:
+        """Connect, and run the checks that precede a message of ``topic``. Sends nothing, and raises NotDelivered."""
+
+
+class AsyncAdapter(BrokerAdapter):
     """The base class for adapters that use an asynchronous client library.
 
     The client's event loop runs in a separate thread. Timeouts are implemented with ``asyncio.wait``, because a client
@@ -56,6 +64,14 @@ class AsyncAdapter(BatchAdapter):
         except CancelledError:
             raise NotDelivered("the relay has stopped sending") from None
 
+    def check(self, topic: str) -> None:
+        try:
+            self._loop.run(self._check(topic))
+        except NotDelivered:
+            raise
+        except Exception as error:  # the clients' exceptions have no common base class
+            raise NotDelivered(f"{self._broker} cannot be used: {format_error(error)}") from None
+
     def cancel(self) -> None:
         self._loop.cancel_calls()
         self._loop.run(self._close_connection())
@@ -65,6 +81,10 @@ class AsyncAdapter(BatchAdapter):
             self.cancel()
         finally:
             self._loop.stop()
+
+    @abc.abstractmethod
+    async def _check(self, topic: str) -> None:
+        """Do the work of ``check``. It may raise the client's exceptions."""
 
     @abc.abstractmethod
     async def _publish(self, messages: Sequence[OutboxMessage], results: Results) -> None:

@@ -127,6 +127,9 @@ class NatsSubject(common.AsyncAdapter):
         self._next_storage_checks.clear()
         return client
 
+    async def _check(self, topic: str) -> None:
+        await self._check_storage(await self._connect(), self._subject or topic)
+
     async def _check_storage(self, client: Any, subject: str) -> None:
         """Raise TargetBusy if the stream of ``subject`` keeps its messages only in memory, or cannot be checked."""
         now = asyncio.get_running_loop().time()

@@ -100,6 +100,9 @@ class RabbitMqExchange(common.AsyncAdapter):
                 errors.append(f"{host}: {common.format_error(error)}")
         raise NotDelivered(f"there is no connection to RabbitMQ: {'; '.join(sorted(errors))}")
 
+    async def _check(self, topic: str) -> None:
+        await self._connect()
+
     async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
         exchange = await self._connect()
         connection, unconfirmed = self._connection.transport.connection, self._unconfirmed

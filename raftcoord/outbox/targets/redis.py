@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from raftcoord._internal.redis_durability import SETTING_NAMES, describe_redis_risk
 from raftcoord.errors import ConfigError
-from raftcoord.outbox.interface import BatchAdapter, NotDelivered, TargetBusy
+from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.targets import common
 from raftcoord.outbox.targets.urls import HOW_TO_ACCEPT_RISK, BrokerUrl
@@ -25,7 +25,7 @@ _CHECK_COMMANDS: Final = (*_INFO_COMMANDS, *(("CONFIG GET", name) for name in SE
 """The commands of the durability check. Before version 7, each accepts only one argument."""
 
 
-class RedisStream(BatchAdapter):
+class RedisStream(common.BrokerAdapter):
     """Appends each message to the stream named after its topic, as an entry with the fields id, key and body.
 
     The URL is redis://HOST:PORT[,HOST:PORT...]/DATABASE, or rediss:// for TLS. With ``?sentinel=NAME`` the hosts are
@@ -108,6 +108,29 @@ class RedisStream(BatchAdapter):
                 break
         return results
 
+    def check(self, topic: str) -> None:
+        causes = set()
+        for host, port in list(self._hosts):
+            try:
+                client = self._get_client()
+                if not self._is_cluster and self._fetch_server_info(client).get("cluster_enabled"):
+                    self._is_cluster = True
+                    self._discard_client(client)
+                    client = self._get_client()
+                checks = _run_checks_on_primary(client, self._find_route(client, topic))
+                risk = self._describe_risk(checks) if checks and self._check_durability else ""
+            except self._errors as error:
+                causes.add(self._describe_error(error))
+            else:
+                if risk:
+                    raise TargetBusy(risk)
+                if checks:
+                    return
+                causes.add(f"{host}:{port} is a replica")
+            self._hosts.rotate(-1)
+            self._discard_client(self._client)
+        raise NotDelivered(f"there is no connection to a primary of Redis: {'; '.join(sorted(causes))}")
+
     def cancel(self) -> None:
         self._cancellations += 1
         self._discard_client(self._client)
@@ -122,10 +145,9 @@ class RedisStream(BatchAdapter):
         if not self._check_durability:
             return _run_pipeline(client, appends)
         route = self._find_route(client, topic)
-        if client is not self._durable_client:
-            replication, *checks = _run_pipeline(client, [("INFO", "replication"), *_CHECK_COMMANDS], **route)
-            if not (isinstance(replication, dict) and replication["role"] == "slave"):  # its refusal causes a failover
-                self._require_durability(client, checks)
+        # A replica is not checked, because its refusal of the messages causes a failover.
+        if client is not self._durable_client and (checks := _run_checks_on_primary(client, route)):
+            self._require_durability(client, checks)
         # The check comes last, so that it also detects a change just before the messages.
         answers = _run_pipeline(client, [*appends, *_CHECK_COMMANDS], **route)
         entries, checks = answers[: len(appends)], answers[len(appends) :]
@@ -142,14 +164,7 @@ class RedisStream(BatchAdapter):
 
     def _require_durability(self, client: Any, answers: Sequence[Any]) -> None:
         """Raise TargetBusy unless the ``answers`` to _CHECK_COMMANDS show a durable server."""
-        for answer in answers:
-            if isinstance(answer, Exception) and not isinstance(answer, self._redis.ResponseError):
-                raise answer
-        info = _merge_answers(answers[: len(_INFO_COMMANDS)]) or {}
-        settings = _merge_answers(answers[len(_INFO_COMMANDS) :])
-        risk = describe_redis_risk(
-            "Redis", info, settings, durable_run_id=self._durable_run_id, how_to_accept=HOW_TO_ACCEPT_RISK
-        )
+        risk = self._describe_risk(answers)
         if risk and risk != self._logged_risk:  # the relay's own log line shortens it
             log.error("the relay keeps its messages in the outbox: %s", risk)
         self._logged_risk = risk
@@ -157,7 +172,18 @@ class RedisStream(BatchAdapter):
             self._durable_client = None
             raise TargetBusy(risk)
         self._durable_client = client
-        self._durable_run_id = info.get("run_id", "")
+        self._durable_run_id = _merge_info(answers).get("run_id", "")
+
+    def _describe_risk(self, answers: Sequence[Any]) -> str:
+        """Return how the server can lose messages, given its ``answers`` to _CHECK_COMMANDS, or "" if it is durable."""
+        for answer in answers:
+            if isinstance(answer, Exception) and not isinstance(answer, self._redis.ResponseError):
+                raise answer
+        info = _merge_info(answers)
+        settings = _merge_answers(answers[len(_INFO_COMMANDS) :])
+        return describe_redis_risk(
+            "Redis", info, settings, durable_run_id=self._durable_run_id, how_to_accept=HOW_TO_ACCEPT_RISK
+        )
 
     def _get_client(self) -> Any:
         with self._connecting:
@@ -235,6 +261,17 @@ def _run_pipeline(client: Any, commands: Sequence[Sequence[str]], **route: Any) 
         for command in commands:
             pipeline.execute_command(*command, **({} if command[0] == "XADD" else route))
         return list(pipeline.execute(raise_on_error=False))
+
+
+def _run_checks_on_primary(client: Any, route: dict[str, Any]) -> list[Any]:
+    """Return the responses to _CHECK_COMMANDS, or [] if the server is a replica."""
+    replication, *checks = _run_pipeline(client, [("INFO", "replication"), *_CHECK_COMMANDS], **route)
+    return [] if isinstance(replication, dict) and replication["role"] == "slave" else checks
+
+
+def _merge_info(answers: Sequence[Any]) -> dict[str, Any]:
+    """Return the INFO fields among the responses to _CHECK_COMMANDS, or {} if the server has refused them."""
+    return _merge_answers(answers[: len(_INFO_COMMANDS)]) or {}
 
 
 def _merge_answers(answers: Sequence[Any]) -> dict[str, Any] | None:

@@ -1,10 +1,21 @@
 """Helpers for finding report rows and running SQL programs without a database."""
 
+import json
 from collections.abc import Iterable
 from typing import Any
 
+from click.testing import CliRunner
+
 from raftcoord.admin.doctor.findings import Row, Severity
+from raftcoord.config import Config
 from raftcoord.databases.programs import Result, SqlError, SqlProgram
+from raftcoord_cli.main import main
+
+
+def run_doctor(config: Config, *options: str) -> tuple[int, list[dict[str, Any]]]:
+    """Run the command in this process, and return its exit code and rows."""
+    result = CliRunner().invoke(main, ["doctor", *options, "-c", str(config.path), "-o", "json"])
+    return result.exit_code, json.loads(result.stdout)["rows"]
 
 
 def having(rows: Iterable[Row], *parts: str) -> Row:

@@ -36,7 +36,7 @@ class StoredRow(NamedTuple):
 
 
 class Store(Protocol):
-    """A connection to a store's primary. All methods but the last two raise Unreadable on failure."""
+    """A connection to a store's primary. All methods but the last raise Unreadable on failure."""
 
     shown: str
     """The store's kind and location, without credentials."""
@@ -60,7 +60,7 @@ class Store(Protocol):
         """Return how an operator records a missing commit together with its changes. The text ends with statements."""
 
     def find_risks(self) -> list[Finding]:
-        """Return the store's unsafe settings, or [] if the connection has failed."""
+        """Return the store's unsafe settings."""
 
     def close(self) -> None:
         """Close the connection."""

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.redis_durability import SETTING_NAMES, describe_redis_risk
-from raftcoord.admin.doctor.branch_readers import Unreadable
 from raftcoord.admin.doctor.stores.interface import Owner, StoredRow, check_identity, list_owners_of, translate_errors
 from raftcoord.admin.doctor.stores.sorted_copy import AddPage, SortedCopy
 from raftcoord.core.participant import BranchState
@@ -128,10 +127,7 @@ class RedisStore:
             accept = "pass check_durability=False to the participant"
             return describe_redis_risk(self.shown, connection.call(["INFO"]), settings, how_to_accept=accept)
 
-        try:
-            risk = self._run(describe)
-        except Unreadable:
-            return []
+        risk = self._run(describe)
         return [Finding("its server is not known to keep every commit", risk, fatal=False)] if risk else []
 
     def close(self) -> None:

@@ -101,14 +101,12 @@ class SqlStore:
 
     def find_risks(self) -> list[Finding]:
         """Also return the publications of the participant's tables, and the tables without transactions."""
-        try:
+        with self._translate_errors():
             return [
                 *risks.find_unsafe_settings(self._session),
                 *risks.find_publications(self._session),
                 *risks.find_nontransactional_tables(self._session),
             ]
-        except ConnectionLost:
-            return []
 
     def close(self) -> None:
         self._copy.discard()
