@@ -58,14 +58,19 @@ def verify_not_prepared(session: DriverSession, records: Records, txid: TxId) ->
 
     The nodes would record damage, and the operator would apply a commit that ``confirm`` later applies too.
     """
+    _refuse_replica(session, txid)
+    _catch_up(session)
+    if records.find(session, txid)[0] in (BranchState.PREPARED, BranchState.COMMITTED):
+        raise DatabaseNotReady(f"the server had not received transaction {txid} yet")
+
+
+def _refuse_replica(session: DriverSession, txid: TxId) -> None:
+    """Raise DatabaseNotReady if the server can still receive the missing ``txid`` from another one."""
     if session.run(session.dialect.may_be_behind()) or session.run(session.dialect.is_following()):
         raise DatabaseNotReady(
             f"the server is read-only or follows another one, and has not received transaction {txid}. Use the "
             "primary, or stop this server's replication if it has been promoted"
         )
-    _catch_up(session)
-    if records.find(session, txid)[0] in (BranchState.PREPARED, BranchState.COMMITTED):
-        raise DatabaseNotReady(f"the server had not received transaction {txid} yet")
 
 
 def _catch_up(session: DriverSession) -> None:
@@ -156,8 +161,7 @@ class ConnectionCheck:
         return states
 
     def _read_current_states(self, session: DriverSession, records: Records, txids: Sequence[TxId]) -> States:
-        if execute(session, f"SELECT {session.database.statements.own.is_read_only}", reads=True).rows[0][0]:
-            raise DatabaseNotReady(f"the server is read-only, and has not received transaction {txids[-1]}")
+        _refuse_replica(session, txids[-1])
         _catch_up(session)
         return self._read_states(session, records, txids)
 

@@ -1,16 +1,18 @@
-"""A writable server that follows another one postpones the commit of a branch that it lacks."""
+"""A writable server that follows another one may be behind, so a branch that it lacks is neither damage nor a loss."""
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
 from raftcoord.databases.mariadb.server import BINLOG_SETTINGS
-from raftcoord.errors import StorageError
+from raftcoord.errors import AbortCause, StorageError
 from raftcoord.participants.interface import NotPrepared
 from raftcoord.types import TxId
 from tests.admin.doctor.wallets import Wallet
 from tests.databases.banks import new_database
+from tests.participants.replicated.topologies import MariaDb, Name, query
 from tests.participants.test_risks import running, sql
+from tests.support.until import until
 
 
 @pytest.mark.slow("it starts its own server")
@@ -28,3 +30,36 @@ def test_mysql_replica_postpones_a_commit(performance_schema: str) -> None:
             sql(url, "STOP REPLICA")
             with pytest.raises(NotPrepared):
                 bank.commit(TxId.new())
+
+
+@pytest.mark.slow("it starts two servers")
+@pytest.mark.parametrize("is_lost", [False, pytest.param(True, marks=pytest.mark.nightly)])
+@pytest.mark.usefixtures("mariadb")
+def test_lagging_writable_replica_is_a_loss_only_after_its_replication_stops(is_lost: bool) -> None:
+    with ExitStack() as stack:
+        pair = MariaDb(stack, "mariadb", is_synchronous=False)
+        standby = pair.standby.url()
+        name = Name(pair.primary)
+        stack.callback(name.close)
+        pair.primary.create_database("shop")
+        url = pair.primary.url("shop").replace(f":{pair.primary.port}/", f":{name.port}/")
+        bank = stack.enter_context(closing(Wallet("bank", url)))
+
+        def catch_up() -> None:
+            query(standby, "STOP REPLICA", "CHANGE MASTER TO MASTER_DELAY = 0", "START REPLICA")
+            position = query(pair.primary.url(), "SELECT @@gtid_binlog_pos")
+            until(lambda: query(standby, "SELECT @@gtid_slave_pos") == position, "the replica has caught up")
+
+        catch_up()
+        query(standby, "SET GLOBAL read_only = OFF")
+        query(standby, "STOP REPLICA", "CHANGE MASTER TO MASTER_DELAY = 3600", "START REPLICA")
+        assert bank.prepare(TxId.new(), "first")
+        name.point_at(pair.standby)
+        with pytest.raises(StorageError, match="follows another one"):
+            bank.prepare(TxId.new(), "second")
+        if is_lost:
+            query(standby, "STOP REPLICA")
+            assert bank.prepare(TxId.new(), "third").cause is AbortCause.UNAVAILABLE
+        else:
+            catch_up()
+            assert bank.prepare(TxId.new(), "third")
