@@ -13,6 +13,7 @@ from raftcoord import AbortCause, LocalProtocolError, testing
 from raftcoord.databases.session import execute
 from raftcoord.participants import durability
 from raftcoord.participants.database import DatabaseBacked, DatabaseParticipant
+from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from raftcoord.participants.steps import RemoteStep
 from raftcoord.tools.database_servers import DatabaseServer
@@ -132,6 +133,29 @@ def test_test_cluster_skips_the_check(server: DatabaseServer, url: str, caplog: 
         cluster.serve(lambda: Wallet("bank", url), "bank")
         assert cluster.client().submit({"bank": "order"}, wait="completed").committed
     assert (read_rows(url), caplog.messages, Wallet.check_durability) == ([("order", "paid")], [], True)
+
+
+def test_second_instance_in_a_test_cluster_skips_the_check(
+    server: DatabaseServer, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """An application's lifespan starts such an instance."""
+    with lossy(server), testing.cluster() as cluster:
+        cluster.serve(lambda: Wallet("bank", url), "bank", reset=True)
+        with closing(Wallet("bank", url)) as second:
+            second.join(second.cluster())
+            assert second.prepare(TxId.new(), "order")
+    assert caplog.messages == []
+
+
+def test_first_instance_that_joins_a_test_cluster_skips_the_check(server: DatabaseServer, url: str) -> None:
+    with lossy(server), testing.cluster() as cluster:
+        stop = serve_in_thread(lambda: Wallet("bank", url), "bank", cluster.config)
+        try:
+            client = cluster.client()
+            until(lambda: "bank" in client.admin.node_info()["participants"], "the participant is connected")
+            assert client.submit({"bank": "order"}, wait="completed").committed
+        finally:
+            stop()
 
 
 def test_attribute_must_be_a_bool(tmp_path: Path) -> None:
