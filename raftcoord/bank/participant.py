@@ -275,7 +275,7 @@ class SqliteParticipant(SeveralClusters):
     def _get_history(self) -> StoreHistory:
         return self._histories[self._suffix]
 
-    def _verify_history(self) -> None:
+    def _verify_store_history(self) -> None:
         self._get_history().verify(
             lambda txids: {txid: self._branch_state(self._branch_key(txid), 0) for txid in txids}
         )

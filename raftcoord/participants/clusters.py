@@ -36,7 +36,7 @@ Polling is needed because another cluster's batch can release a lock and complet
 class SeveralClusters(Participant):
     """A participant that can store the branches of several clusters."""
 
-    _reconnects = True
+    _reconnects_by_itself = True
     _has_threads = False
     """Whether requests run in the participant's own threads; see ``_start_threads``."""
 
@@ -83,7 +83,7 @@ class ClusterPart(Participant):
     cluster. ``owners`` maps each pending request to the part that received it, and is shared by all parts.
     """
 
-    _reconnects = True
+    _reconnects_by_itself = True
 
     def __init__(self, whole: SeveralClusters, name: str, is_first: bool, owners: dict[int, ClusterPart]) -> None:
         self._whole = whole
@@ -194,9 +194,9 @@ class ClusterPart(Participant):
         with self._whole.using(self._part) as whole:
             return whole._get_history()
 
-    def _verify_history(self) -> None:
+    def _verify_store_history(self) -> None:
         with self._whole.using(self._require_part()) as whole:
-            whole._verify_history()
+            whole._verify_store_history()
 
     def _list_for_operator(self) -> Collection[TxId]:
         with self._whole.using(self._require_part()) as whole:

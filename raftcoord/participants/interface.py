@@ -145,7 +145,7 @@ class Participant(abc.ABC):
     top of this module.
     """
 
-    _reconnects = False
+    _reconnects_by_itself = False
     """Whether the participant is known to reconnect after an outage. ``serve`` recreates any other."""
 
     _can_return_payloads = False
@@ -240,7 +240,7 @@ class Participant(abc.ABC):
         """Return what the store must contain, or None if the participant cannot detect lost commits."""
         return None
 
-    def _verify_history(self) -> None:  # noqa: B027 - only participants with a history need it
+    def _verify_store_history(self) -> None:  # noqa: B027 - only participants with a history need it
         """Call ``StoreHistory.verify`` with the store's current state. Raises the errors of ``prepared``."""
 
     def _describe_durability_risk(self) -> str:

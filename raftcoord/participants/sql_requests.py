@@ -169,7 +169,7 @@ class SqlRequests(ManagedParticipant):
     _last_group_size = 1
     _changes_isolation = False
     """Whether a function has been found to select an isolation level in some of its calls."""
-    _waiting_since: float | None = None
+    _lock_awaited_since: float | None = None
     """When a wait for another instance first timed out, or infinity after the warning. None after a commit."""
 
     def _check_class(self) -> None:
@@ -194,9 +194,9 @@ class SqlRequests(ManagedParticipant):
 
     @property
     def _records(self) -> Records:
-        return self._get_records(self._current_call.cluster)
+        return self._get_cluster_records(self._current_call.cluster)
 
-    def _get_records(self, cluster: str) -> Records:
+    def _get_cluster_records(self, cluster: str) -> Records:
         records = Records(self._name)
         return records.for_cluster(cluster) if cluster else records
 
@@ -219,7 +219,7 @@ class SqlRequests(ManagedParticipant):
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
         """An outcome that waits for another instance has not failed. It gets no reply, and so stays in the queue."""
         serve_each = super()._serve_each
-        replies = self._chain.serve(list(requests), lambda request: serve_each([request]), GROUP_COMMIT_S)
+        replies = self._request_chain.serve(list(requests), lambda request: serve_each([request]), GROUP_COMMIT_S)
         if not self._current_branches.is_served:
             return replies
         return [
@@ -229,10 +229,10 @@ class SqlRequests(ManagedParticipant):
         ]
 
     def _warn_of_long_wait(self) -> None:
-        if self._waiting_since is None:
-            self._waiting_since = monotonic()
-        elif monotonic() - self._waiting_since >= _LONG_WAIT_S:
-            self._waiting_since = math.inf
+        if self._lock_awaited_since is None:
+            self._lock_awaited_since = monotonic()
+        elif monotonic() - self._lock_awaited_since >= _LONG_WAIT_S:
+            self._lock_awaited_since = math.inf
             _log.warning(
                 "participant %s has waited over %g s for another of its instances, which is frozen or runs a slow "
                 "function. The requests continue when that function ends or reaches its time limit",
@@ -243,13 +243,13 @@ class SqlRequests(ManagedParticipant):
     # -- the chain ------------------------------------------------------------------------------------------------
 
     @cached_property
-    def _chain(self) -> Chain:
+    def _request_chain(self) -> Chain:
         return Chain()
 
     def _plan_following(self, local: LocalTransaction, guard: StoreGuard) -> Callable[[], Statement] | None:
         """Return the function that opens the next request in the round trip of the COMMIT of ``local``, or None."""
         session = local.session
-        request = self._chain.take_following()
+        request = self._request_chain.take_following()
         if request is None or self._first_parameter != "connection" or not session.can_chain():
             return None
         branch = None
@@ -258,10 +258,10 @@ class SqlRequests(ManagedParticipant):
         text = "" if branch is None else branch[0].text
 
         def open_following() -> Statement:
-            following = self._begin(session, [request])
+            following = self._make_local_transaction(session, [request])
             next_guard = self._make_guard_after(local, guard)
             write = self._make_first_write(session, request, text, next_guard)
-            self._chain.opening = Opening(request, following, next_guard, write, branch)
+            self._request_chain.opening = Opening(request, following, next_guard, write, branch)
             return following.begin_early(write.statement)
 
         return open_following
@@ -271,7 +271,7 @@ class SqlRequests(ManagedParticipant):
         if not (self._has_passive_payload and self._is_probably_new(session, request)):
             return None
         try:
-            stored, payload = self._validate_payload(request)
+            stored, payload = self._make_stored_branch(request)
         except Exception:  # the request itself reports it
             return None
         return (stored, payload) if len(stored.text) <= CHAINED_TEXT_MAX else None
@@ -299,12 +299,14 @@ class SqlRequests(ManagedParticipant):
 
         A group that violates a deferred constraint gets no replies, because the error does not identify the request.
         """
-        opening = self._chain.take_opening(session, batch[0])
-        local = self._begin(session, batch) if opening is None else opening.local
+        opening = self._request_chain.take_opening(session, batch[0])
+        local = self._make_local_transaction(session, batch) if opening is None else opening.local
         guard = self._make_guard() if opening is None else opening.guard
         with session.hold_writes(local.is_rolled_back):
             try:
-                replies = self._commit(local, batch, self._serve_requests(local, batch, guard, opening), guard)
+                replies = self._commit_local_transaction(
+                    local, batch, self._serve_requests(local, batch, guard, opening), guard
+                )
             except PlanMissing:
                 return self._serve_in_transaction(session, batch)
             except LockRefused:
@@ -317,16 +319,16 @@ class SqlRequests(ManagedParticipant):
                         self._sessions.run_after_failure(break_lock)
                     self._sessions.run_after_failure(partial(self._report_if_committed, local.own_row, error))
                 raise
-        self._waiting_since = None
-        self._end_request(session, replies)  # now, because an ORM's hooks can take any time
+        self._lock_awaited_since = None
+        self._end_request_on_session(session, replies)  # now, because an ORM's hooks can take any time
         return replies
 
-    def _begin(self, session: DriverSession, batch: Sequence[Request]) -> LocalTransaction:
+    def _make_local_transaction(self, session: DriverSession, batch: Sequence[Request]) -> LocalTransaction:
         limit_s = max(map(self._time_limit_s, batch))
         lock = self._choose_lock(batch, limit_s)
         return LocalTransaction(session, limit_s, self._ended_by, lock, checks_every_call=self._changes_isolation)
 
-    def _end_request(self, session: DriverSession, replies: Replies) -> None:
+    def _end_request_on_session(self, session: DriverSession, replies: Replies) -> None:
         """Release the lock, and restore the session. The work is done, so an error affects only the session."""
         try:
             session.end_request()
@@ -379,7 +381,7 @@ class SqlRequests(ManagedParticipant):
         self._last_group_size = len(replies)
         return replies
 
-    def _commit(
+    def _commit_local_transaction(
         self, local: LocalTransaction, batch: Sequence[Request], replies: Replies, guard: StoreGuard
     ) -> Replies:
         """Commit the work of the requests in ``replies``, and return the replies that hold afterwards."""

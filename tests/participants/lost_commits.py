@@ -62,10 +62,10 @@ class LostCommitTests(abc.ABC):
         txid = vote(scripted)
         restore = self.back_up(server)
         scripted.commit(txid)
-        scripted._verify_history()
+        scripted._verify_store_history()
         assert not get_lost(scripted)
         restore()
-        scripted._verify_history()
+        scripted._verify_store_history()
         assert get_lost(scripted) == {txid}
 
     @pytest.mark.parametrize("is_repeated", [False, True])
@@ -102,7 +102,7 @@ class LostCommitTests(abc.ABC):
         with closing(type(scripted)("stock", server.url)) as other, monkeypatch.context() as patch:
             patch.setattr(time, "time", (time.time() + 8 * 86_400).__float__)
             other.prepared()
-        scripted._verify_history()
+        scripted._verify_store_history()
         order(scripted)
 
     def test_age_alone_does_not_excuse_a_missing_record(
@@ -112,7 +112,7 @@ class LostCommitTests(abc.ABC):
         txid = order(scripted)
         restore()
         monkeypatch.setattr(time, "time", (time.time() + 8 * 86_400).__float__)
-        scripted._verify_history()
+        scripted._verify_store_history()
         assert get_lost(scripted) == {txid}
 
     def test_no_request_is_served_under_another_identity(self, server: Any, scripted: Any) -> None:
@@ -122,7 +122,7 @@ class LostCommitTests(abc.ABC):
             with pytest.raises(StorageError, match="replaced"):
                 call(txid)
         with pytest.raises(StorageError, match="replaced"):
-            scripted._verify_history()
+            scripted._verify_store_history()
         assert not get_lost(scripted)
 
     def test_threads_instances_and_clusters_cause_no_stop(self, server: Any, scripted: Any) -> None:
@@ -142,7 +142,7 @@ class LostCommitTests(abc.ABC):
                 )
                 assert [reply for _, reply in replies if reply is not None] == [Vote.yes()] * 8
             for part in parts:
-                part._verify_history()
+                part._verify_store_history()
                 order(part)
                 history = part._get_history()
                 assert history is not None

@@ -177,7 +177,7 @@ def test_restored_service_applies_outcomes_but_gets_no_vote(make_shop: MakeShop,
     shop.assert_refuses("has lost commits")
 
     shop.history.accept(lost)
-    shop.adapter._verify_history()
+    shop.adapter._verify_store_history()
     shop.sell()
 
 
@@ -221,11 +221,11 @@ def test_later_commits_do_not_hide_a_loss_between_verifications(make_shop: MakeS
     shop.back_up()
     lost = shop.sell()
     if was_verified:
-        shop.adapter._verify_history()
+        shop.adapter._verify_store_history()
     shop.switch_to("backup.db", is_noticeable=False)
     for _ in range(10):
         shop.sell()
-    shop.adapter._verify_history()
+    shop.adapter._verify_store_history()
     assert shop.history.get_lost() == [lost]
 
 
@@ -249,7 +249,7 @@ def test_pruned_branch_is_no_loss(make_shop: MakeShop, is_checking: bool) -> Non
     txid = shop.sell()
     shop.now_ms += 7 * DAY_MS
     shop.service.branches.db.execute("DELETE FROM branches")
-    shop.adapter._verify_history()
+    shop.adapter._verify_store_history()
     with pytest.raises(NotPrepared) as raised:
         shop.adapter.commit(txid)
     assert not isinstance(raised.value, BranchLost)
@@ -282,6 +282,6 @@ def test_concurrent_adapters_finish_each_others_branches(
         list(threads.map(order, range(count)))
     assert len(shop.service.requests) - 2 * count <= extra_max
     for adapter in adapters:
-        adapter._verify_history()
+        adapter._verify_store_history()
         assert not adapter._get_history().has_loss
     assert shop.service.branches.report() == {"taken": {"tea": count * 4 // 5}}

@@ -67,7 +67,7 @@ class HttpParticipant(Participant):
     ``calls`` is the executor for the HTTP requests. The default is a pool of CALLS_MAX threads.
     """
 
-    _reconnects = True
+    _reconnects_by_itself = True
 
     look_s: ClassVar = 0.003
     """Seconds that ``run`` waits for a response when no reply callback is set (conformance suite and simulator)."""
@@ -161,7 +161,7 @@ class HttpParticipant(Participant):
     def _get_history(self) -> StoreHistory:
         return self._guard.history
 
-    def _verify_history(self) -> None:
+    def _verify_store_history(self) -> None:
         self._guard.verify()
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:

@@ -97,8 +97,8 @@ def finish_in_another_instance(first_url: str, second_url: str) -> str:
             finish(txid)
             if finish == second.commit:  # as a node does
                 first._get_history().expect_commits([txid])
-        first._verify_history()
-        second._verify_history()
+        first._verify_store_history()
+        second._verify_store_history()
         assert second.vote(lambda db: None)
         with pytest.raises(NotPrepared):
             second.commit(TxId.new())

@@ -65,7 +65,7 @@ def test_request_has_one_read_and_loss_is_confirmed_with_the_strict_stable_api(s
 
         server.db.raftcoord_branches.delete_many({})
         commands.sent.clear()
-        participant._verify_history()
+        participant._verify_store_history()
         reads = [each for each in commands.sent if each.get("find") == "raftcoord_branches"]
         assert {each["readConcern"]["level"] for each in reads} == {"linearizable"}
         assert get_lost(participant)

@@ -161,7 +161,7 @@ def test_restart_without_appendonly_changes_nothing(has_snapshot: bool, tmp_path
             lambda: participant.commit(early),
             lambda: participant.commit(late),
             lambda: participant.prepare(TxId.new(), None),
-            participant._verify_history,
+            participant._verify_store_history,
         ]
         for call in calls:
             with pytest.raises(StorageError, match="restart Redis with appendonly yes") as raised:
