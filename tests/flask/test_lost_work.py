@@ -117,6 +117,25 @@ def test_form_is_shown_again_after_a_rollback(app: Flask) -> None:
     assert [post(app, "/form").text, post(app, "/buy").status_code] == ["0 0", 201]
 
 
+def test_form_can_be_shown_again_with_any_kind_of_query(app: Flask) -> None:
+    reads: dict[str, Callable[[], object]] = {
+        "text": lambda: db.session.scalar(text("SELECT count(*) FROM orders")),
+        "with": lambda: db.session.scalar(text("WITH o AS (SELECT * FROM orders) SELECT count(*) FROM o")),
+        "union": lambda: db.session.scalar(select(func.count(Order.name)).union(select(func.count(Order.name)))),
+        "connection": lambda: db.session.connection().scalar(select(func.count(Order.name))),
+    }
+
+    @app.post("/form/<read>")
+    @raft.atomic(**KEYED)
+    def form(read: str) -> str:
+        db.session.add(Order(name="tea"))
+        db.session.flush()
+        db.session.rollback()
+        return str(reads[read]())
+
+    assert [post(app, f"/form/{read}").text for read in reads] == ["0"] * len(reads)
+
+
 @on_sqlite
 def test_undone_step_needs_an_error_status(app: Flask, shop: Shop) -> None:
     @app.post("/<int:status>")
