@@ -224,6 +224,33 @@ async def test_background_task_can_use_factory_session(site: Site) -> None:
 
 
 @on_postgresql
+async def test_background_task_can_start_a_transaction_before_a_dependency_commits(site: Site) -> None:
+    async def get_session() -> AsyncIterator[AsyncSession]:
+        async with sessions.begin() as session:
+            yield session
+
+    async def open_account(session: AsyncSession) -> None:
+        session.add(Account(name="later", amount=1))
+
+    async def later() -> None:
+        async with sessions() as session:
+            await session.run(open_account)
+
+    @site.app.post("/")
+    async def top_up(session: Annotated[AsyncSession, Depends(get_session)], tasks: BackgroundTasks) -> None:
+        (await session.get_one(Account, "me")).amount += 100
+        await session.after_commit(confirm, 1)
+        with pytest.raises(LocalProtocolError, match="inside another transaction"):
+            await later()
+        tasks.add_task(later)
+
+    async with site.shop.async_client() as client:
+        sessions = async_sessions_of(site.shop, client)
+        assert (await site.post(), site.amount()) == (200, 100)
+    assert site.shop.orders.sql("SELECT amount FROM accounts WHERE name = 'later'")[0][0] == 1
+
+
+@on_postgresql
 async def test_unshareable_session_raises(site: Site) -> None:
     def top_up(session: Session = site.session, user: Account = site.user) -> None:
         user.amount += 100
