@@ -1,7 +1,7 @@
 """Converts command errors to an exit code and a one-line message.
 
 Exit codes: 0 committed or held, 1 internal, 2 usage, 3 aborted, 4 in doubt, 5 unavailable or overloaded, 6 a promise
-was broken, 130 interrupted.
+was broken, 7 committed but not yet applied, 130 interrupted.
 """
 
 import errno
@@ -23,6 +23,7 @@ ABORTED: Final = 3
 IN_DOUBT: Final = 4
 UNAVAILABLE: Final = 5
 BROKEN: Final = 6
+NOT_APPLIED: Final = 7
 INTERRUPTED: Final = 130
 
 _WORD_LENGTH_MAX: Final = 80

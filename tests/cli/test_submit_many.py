@@ -165,10 +165,15 @@ def test_repeat_is_advised_only_for_keys_newer_than_forgotten_ones(
     assert ("run the same command again" in result.stdout) == (later_ms > 0)
 
 
-@pytest.mark.parametrize(("state", "label"), [(1, "1 of 1 committed"), (0, "0 of 1 committed, 1 aborted")])
-def test_line_that_has_not_completed_is_named(tmp_path: Path, node: ScriptedNode, state: int, label: str) -> None:
+@pytest.mark.parametrize(
+    ("state", "code", "label"), [(1, 7, "1 of 1 committed"), (0, 3, "0 of 1 committed, 1 aborted")]
+)
+def test_line_that_has_not_completed_is_named(
+    tmp_path: Path, node: ScriptedNode, state: int, code: int, label: str
+) -> None:
+    """The exit code must not be 5, after which a script may submit the line again."""
     node.answers["submit"] = lambda method, params: [state, "", "", 1, 2, None, None, ["bank-a"], None]
     result = submit(tmp_path, node, json.dumps({"branches": {"bank-a": 1}}), options=("--wait", "completed"))
-    assert result.exit_code == 5
+    assert result.exit_code == code
     assert re.search("line 1: .*not yet applied by bank-a", result.stdout)
     assert f"{label} (1 not yet applied by every participant)" in result.stdout
