@@ -3,11 +3,12 @@
 participants/history.py has the rule. node/losses.py and participants/loss_reports.py implement the two sides.
 """
 
+from contextlib import suppress
 from typing import Annotated, Any, Final, NamedTuple
 
 from raftcoord.api import fields
 from raftcoord.api.voters import read_txids
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import LocalProtocolError, RemoteProtocolError
 from raftcoord.types import TxId
 
 STORE_STATE: Final = "store_state"
@@ -36,11 +37,12 @@ class StoreState(NamedTuple):
 
     @classmethod
     def read(cls, params: list[Any]) -> StoreState:
-        """Parse the notification's parameters. Raises LocalProtocolError."""
+        """Parse the notification's parameters. Raises RemoteProtocolError, which closes the connection."""
         match params:
             case [int(index), bool(has_loss), list(commits), list(votes), *_]:
-                return cls(index, has_loss, tuple(read_txids(commits)), tuple(read_txids(votes)))
-        raise LocalProtocolError(f"the parameters of {STORE_STATE} must be an index, a boolean and two lists of txids")
+                with suppress(LocalProtocolError):
+                    return cls(index, has_loss, tuple(read_txids(commits)), tuple(read_txids(votes)))
+        raise RemoteProtocolError(f"the parameters of {STORE_STATE} must be an index, a boolean and two lists of txids")
 
 
 class LossReport(NamedTuple):

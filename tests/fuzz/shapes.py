@@ -173,8 +173,9 @@ def of_type(hint: Any) -> SearchStrategy[Any]:
     return _OF_TYPE[hint]
 
 
-_BYTES: Final = st.sampled_from([b"a" * 16, b"b" * 16]) | st.binary(max_size=40)
-"""The first two are digests of keys."""
+DIGESTS: Final = (b"a" * 16, b"b" * 16)
+"""The digests of two keys."""
+_BYTES: Final = st.sampled_from(DIGESTS) | st.binary(max_size=40)
 _OF_TYPE: Final[dict[Any, SearchStrategy[Any]]] = {
     TxId: txids,
     TicketKey: st.builds(TicketKey, names, names, times | ints),

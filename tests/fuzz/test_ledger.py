@@ -12,18 +12,19 @@ from hypothesis import strategies as st
 from raftcoord.consensus.group import load_ledger
 from raftcoord.core.commands import decode_entry_header, encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.commits import RecordCommit
+from raftcoord.core.tables.commits import Commits, RecordCommit
 from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
-from raftcoord.core.tables.key_times import BindKey, ExpireKeys, RebindKeys
+from raftcoord.core.tables.key_times import BindKey, EndKeyGap, ExpireKeys, KeyTimes, RebindKeys
 from raftcoord.core.tables.participants import Bind
-from raftcoord.core.tables.sagas import BeginStep
+from raftcoord.core.tables.results import Results
+from raftcoord.core.tables.sagas import BeginStep, Sagas
 from raftcoord.core.tables.table import Changes, Command
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.errors import Halt
 from raftcoord.types import TxId, Verdict
-from tests.fuzz.shapes import TXIDS, commands, txids
+from tests.fuzz.shapes import DIGESTS, TXIDS, commands, packed, txids
 from tests.storage.sample_data import opened, write
 from tests.support.effort import examples
 from tests.support.memory_store import Shelf
@@ -44,6 +45,7 @@ def _through_the_codec(command: Command) -> list[Command]:
 verdicts = st.sampled_from(Verdict)
 branches = st.lists(st.sampled_from("abc"), max_size=3).map(tuple)
 decides = st.builds(Decide, txids, verdicts, branches, st.just("why"), st.just(""), st.just(5))
+with_results = decides.map(lambda decide: decide._replace(verdict=Verdict.COMMIT, results=packed({"a": 1})))
 completes = st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=3).map(tuple))
 retires = st.builds(AdvanceHorizon, st.sampled_from([txid.ms + 1 for txid in TXIDS[:-1]]))
 lowers = st.builds(
@@ -57,11 +59,12 @@ damages = st.builds(Heuristic, txids, st.sampled_from("ab"), st.sampled_from(["b
 choices = st.builds(ChooseOutcome, txids, st.sampled_from("ab"), verdicts, st.just("ops"), st.just(6))
 latest = st.builds(RecordCommit, st.sampled_from("ab"), st.sampled_from([0, 9]), txids)
 begins = st.builds(BeginStep, txids, st.sampled_from("abc"), st.sampled_from([1, 2]))
-digests, moments = st.sampled_from([b"a" * 16, b"b" * 16]), st.sampled_from([txid.ms for txid in TXIDS])
+digests, moments = st.sampled_from(DIGESTS), st.sampled_from([txid.ms for txid in TXIDS])
 keys = st.one_of(
     st.builds(BindKey, digests, moments, st.booleans()),
     st.builds(RebindKeys, st.tuples(digests), st.tuples(moments), st.tuples(moments)),
     st.builds(ExpireKeys, st.tuples(digests), moments),
+    st.builds(EndKeyGap, st.integers(0, 30)),
 )
 seen = st.builds(Acknowledge, txids, st.sampled_from("ab"), st.sampled_from(["ops", ""]), st.just(6))
 pairs = st.lists(st.tuples(txids, branches), max_size=2).map(tuple)
@@ -86,6 +89,8 @@ busy = st.one_of(
     latest,
     begins,
     keys,
+    with_results,
+    st.just(RaiseVersion(NEWEST)),
 )
 """Commands that interact with each other, in realistic proportions."""
 
@@ -143,6 +148,12 @@ def everything(ledger: Ledger) -> dict[str, Any]:
         "cluster": ledger.cluster,
         "enrolled": getattr(ledger, "enrolled", None),
         "participants": dict(ledger.participants),
+        "version": ledger.version,
+        "commits": dict(ledger[Commits].by_branch),
+        "key_times": [ledger[KeyTimes].get_time_ms(digest) for digest in DIGESTS],
+        "key_gap": ledger[KeyTimes].gap,
+        "results": [ledger[Results].get_packed(txid) for txid in TXIDS if ledger.decision(txid) is not None],
+        "sagas": dict(ledger[Sagas].by_txid),
     }
 
 

@@ -15,7 +15,14 @@ import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
 
+from raftcoord.consensus.group import load_ledger
 from raftcoord.consensus.snapshot_transfer import SnapshotReceiver
+from raftcoord.core.tables.commits import RecordCommit
+from raftcoord.core.tables.damages import ChooseOutcome
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.core.tables.key_times import BindKey
+from raftcoord.core.tables.sagas import BeginStep
+from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.errors import (
     ConfigError,
     CorruptionError,
@@ -25,19 +32,26 @@ from raftcoord.errors import (
     Unavailable,
 )
 from raftcoord.storage import watermark
+from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.snapshot import SnapshotInfo, _compute_size_and_crc, check_snapshot
+from raftcoord.types import Verdict
 from tests.fuzz.damaged_files import copy_steps, spoiled, whole
-from tests.fuzz.shapes import damaged, ints, texts
-from tests.storage.sample_data import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.fuzz.shapes import DIGESTS, damaged, ints, packed, texts
+from tests.storage.sample_data import START_MS, contents, decision, files_of, fill, opened, puts, rows, txid, write
 from tests.support.effort import examples
 
 REFUSALS: Final = (CorruptionError, ConfigError, StorageError)
-NODE: Final = ("meta", "decisions", "damages")
 COLUMNS: Final = {
     "meta": ("key", "value", "crc"),
     "decisions": ("txid", "flags", "record", "crc"),
     "damages": ("txid", "branch", "record", "crc"),
+    "commits": ("branch", "record", "crc"),
+    "key_times": ("digest", "created_ms", "crc"),
+    "results": ("txid", "record", "crc"),
+    "sagas": ("txid", "record", "crc"),
 }
+TABLES: Final = tuple(COLUMNS)
+WITH_RESULTS: Final = (txid(100), txid(101))
 
 sql_ints = st.integers(-(1 << 63), (1 << 63) - 1) | ints.filter(lambda n: -(1 << 63) <= n < 1 << 63)
 cells = st.none() | sql_ints | st.floats() | texts | st.binary(max_size=40)
@@ -50,10 +64,12 @@ class Places:
         self.closed, self.killed, self.copy = root / "closed", root / "killed", root / "copy.snapshot"
         with closing(opened(self.closed)) as db:
             fill(db)
+            fill_newest_tables(db)
         running = root / "running"
         with closing(opened(running)) as db:
             db.write(write(append=rows(2, 3)))
             fill_more(db)
+            fill_newest_tables(db)
             self.info = db.snapshot_to(self.copy)
             self._cut_wal(running, self.killed)
         self.good: dict[Path, Any] = {}
@@ -61,7 +77,7 @@ class Places:
             with tempfile.TemporaryDirectory() as scratch:
                 shutil.copytree(place, Path(scratch) / "n1")
                 with closing(opened(Path(scratch) / "n1")) as db:
-                    self.good[place] = contents(db)
+                    self.good[place] = read_everything(db)
 
     @staticmethod
     def _cut_wal(running: Path, killed: Path) -> None:
@@ -75,6 +91,32 @@ class Places:
 def fill_more(db: Any) -> None:
     db.write(write(append=rows(4, 6), hard_state=(3, 2), changes=puts(decision(1), decision(2)), applied=(5, 1)))
     db.write(write(append=rows(7, 9, term=3), hard_state=(4, None), changes=puts(decision(3)), applied=(8, 3)))
+
+
+def fill_newest_tables(db: NodeDb) -> None:
+    """Raise the cluster version, and add rows to the tables that need it."""
+    stored = db.load()
+    ledger = load_ledger(stored)
+    for command in (
+        RaiseVersion(NEWEST),
+        *(BindKey(digest, START_MS, is_given=True) for digest in DIGESTS),
+        *(
+            Decide(each, Verdict.COMMIT, ("bank-a",), "", "", START_MS, results=packed({"bank-a": 1}))
+            for each in WITH_RESULTS
+        ),
+        *(RecordCommit(branch, START_MS, txid(100)) for branch in ("bank-a", "bank-b")),
+        *(BeginStep(txid(number), "bank-a", 1) for number in (102, 103)),
+        ChooseOutcome(txid(104), "bank-a", Verdict.COMMIT, "ops", START_MS),
+    ):
+        ledger.apply(command, 3, stored.applied_index)
+    db.write(write(changes=ledger.take_changes(), applied=(stored.applied_index, stored.applied_term)))
+
+
+def read_everything(db: NodeDb) -> Any:
+    """Return the content of ``db``, including the rows that a node reads only on demand."""
+    tables = db.load().tables
+    key_times = [tables["key_times"].older(digest) for digest in DIGESTS]
+    return contents(db), key_times, [tables["results"].older(each) for each in WITH_RESULTS]
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +139,7 @@ def held_after(places: Places, original: Path, damage: Callable[[Path], object])
             return
         with closing(db):
             event("opened")
-            assert contents(db) == places.good[original]
+            assert read_everything(db) == places.good[original]
 
 
 def _decoded(place: Path) -> dict[str, bytes]:
@@ -126,7 +168,7 @@ def statements(draw: st.DrawFn, tables: tuple[str, ...]) -> tuple[str, list[Any]
     table = draw(st.sampled_from(tables))
     columns = COLUMNS[table]
     key = draw(st.sampled_from(columns))
-    skip = draw(st.integers(0, 5))
+    skip = draw(st.integers(0, 5) if table in ("meta", "decisions") else st.integers(0, 1))
     where = f"WHERE ({columns[0]}) IN (SELECT {columns[0]} FROM {table} LIMIT 1 OFFSET {skip})"
     match draw(st.sampled_from(["set", "set", "set", "cast", "delete", "insert", "swap"])):
         case "set":
@@ -149,8 +191,8 @@ def changed(path: Path, changes: list[tuple[str, list[Any]]]) -> None:
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
-@examples(70)
-@given(st.lists(statements(NODE), min_size=1, max_size=2))
+@examples(140)
+@given(st.lists(statements(TABLES), min_size=1, max_size=2))
 def test_node_db_with_modified_row_is_intact_or_rejected(places: Places, changes: list[tuple[str, list[Any]]]) -> None:
     def damage(place: Path) -> None:
         changed(place / "node.db", changes)
@@ -172,7 +214,7 @@ def opens_or_refuses(original: Path, damage: Callable[[Path], object]) -> None:
         except REFUSALS:
             return
         with closing(db):
-            contents(db)
+            read_everything(db)
 
 
 @examples(150)
@@ -214,8 +256,8 @@ def test_corrupt_snapshot_is_intact_or_rejected(places: Places, scratch: Path, d
     assert found in (None, good)
 
 
-@examples(80)
-@given(changes=st.lists(statements(("meta", "decisions", "damages")), min_size=1, max_size=2))
+@examples(160)
+@given(changes=st.lists(statements(TABLES), min_size=1, max_size=2))
 def test_snapshot_with_modified_row_is_intact_or_rejected(
     places: Places, scratch: Path, changes: list[tuple[str, list[Any]]]
 ) -> None:

@@ -11,7 +11,9 @@ from hypothesis import event, given
 from hypothesis import strategies as st
 
 from raftcoord import limits
-from raftcoord.errors import RaftcoordError
+from raftcoord.api import inspection, voters
+from raftcoord.api.losses import STORE_STATE
+from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.rpc import codes, server
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
@@ -23,6 +25,7 @@ from tests.fuzz.client_streams import (
     requests,
     streams,
     timeouts,
+    txid_lists,
     txids,
 )
 from tests.fuzz.shapes import altered, ints, one_at_a_time, pieces, texts, values
@@ -35,7 +38,11 @@ from tests.support.effort import examples
 branch_requests = st.one_of(
     _asked("status", txids, branch_names | values),
     _asked("resolve", txids, branch_names | values, timeouts | values),
+    _asked("report_loss", branch_names | values, txid_lists | values),
     st.tuples(st.sampled_from(["status", "resolve", "decide"]) | texts, st.lists(values, max_size=4)),
+)
+notifications = st.tuples(
+    st.sampled_from([voters.OPEN_VOTES, voters.MAY_BE_REPEATS, voters.STOPS]), txid_lists | st.lists(values, max_size=2)
 )
 votes = st.sampled_from([[1, ""], [1, ""], [2, ""], [0, "sold out", "voted-no", None]])
 refusals = st.builds(
@@ -64,13 +71,23 @@ class Branch(End):
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         answer = self.script[len(self.heard) % len(self.script)]
         self.heard.append((method, params))
-        assert method in ("prepare", "commit", "abort")
+        assert method in (
+            "prepare",
+            "commit",
+            "abort",
+            voters.VOTE_AGES,
+            inspection.LIST_METHOD,
+            inspection.READ_METHOD,
+        )
         if answer is ...:
             conn.close("so the script says")
         elif isinstance(answer, RpcError):
             conn.reply_failure(request_id, answer)
         else:
             conn.reply(request_id, answer)
+
+    def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
+        assert method in (STORE_STATE, voters.HAS_OTHERS)
 
 
 async def definite(asked: asyncio.Future[Any]) -> Any:
@@ -87,12 +104,16 @@ async def definite(asked: asyncio.Future[Any]) -> Any:
     st.lists(requests, max_size=8),
     st.lists(branch_requests, max_size=3),
     st.lists(st.tuples(branch_names, scripts), max_size=4),
+    st.lists(notifications, max_size=2),
+    st.booleans(),
     st.booleans(),
 )
 def test_every_request_gets_definite_response(
     asked: list[tuple[str, list[Any]]],
     asked_by_branch: list[tuple[str, list[Any]]],
     participants: list[tuple[str, list[Any]]],
+    notified: list[tuple[str, list[Any]]],
+    tracks_voters: bool,
     has_leader: bool,
 ) -> None:
     async def work() -> None:
@@ -100,11 +121,15 @@ def test_every_request_gets_definite_response(
         async with serving(log, clock=Clock()) as (served,):
             caller = await Caller.of(served)
             banks = [Branch(name, script) for name, script in participants]
-            conns = [await join(served, bank, f"{n}") for n, bank in enumerate(banks)]
+            conns = [await join(served, bank, f"{n}", tracks_voters) for n, bank in enumerate(banks)]
+            for conn, (method, params) in zip(conns, notified, strict=False):
+                conn.notify(method, params)
+            await asyncio.sleep(0.1)  # an invalid notification closes its connection
             if not has_leader:
                 log.lead(None)
             for method, params in asked:
                 answer = await definite(caller.begin(method, *params))
+                event(f"{method[:16]}: {answer.code if isinstance(answer, RpcError) else 'answered'}")
                 if method == "submit" and not isinstance(answer, RpcError) and answer[0] == State.COMMITTED:
                     event("committed")
                     decision = served.decision(TxId(params[0]))
@@ -125,8 +150,14 @@ def is_a_yes(answer: Any) -> bool:
     return isinstance(answer, list) and len(answer) == 2 and type(answer[0]) is int and answer[0] in (1, 2)
 
 
-async def join(served: Served, bank: Branch, instance: str) -> Connection:
-    conn, _ = await dial(served, bank, "participant", {"name": bank.name, "instance": instance})
+async def join(served: Served, bank: Branch, instance: str, tracks_voters: bool) -> Connection:
+    details: dict[str, Any] = {"name": bank.name, "instance": instance}
+    if tracks_voters:
+        details |= {voters.TRACKS_VOTERS: True, STORE_STATE: True, "identity": bank.name.encode().hex().zfill(32)}
+        with suppress(Unavailable):  # the first hello only registers the identity
+            conn, _ = await dial(served, bank, "participant", details)
+            return conn
+    conn, _ = await dial(served, bank, "participant", details)
     return conn
 
 
