@@ -51,17 +51,16 @@ every_leaf = pytest.mark.parametrize("found", LEAVES, ids=str)
 
 
 @pytest.fixture(scope="module")
-def cluster_yaml(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("cluster")
-    write_local_config(directory)
-    return directory / "cluster.yaml"
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with a cluster.yaml without running nodes."""
+    made = tmp_path_factory.mktemp("cluster")
+    write_local_config(made)
+    return made
 
 
 @pytest.fixture(autouse=True)
-def _here(cluster_yaml: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A directory with a cluster.yaml without running nodes."""
-    shutil.copy(cluster_yaml, tmp_path)
-    monkeypatch.chdir(tmp_path)
+def _here(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(directory)
 
 
 def run(*arguments: str, columns: int = 80) -> Result:
@@ -207,31 +206,26 @@ INVALID_VALUES = {
 }
 
 
-def wrong_values() -> Iterator[tuple[CommandPath, click.Option, str]]:
-    for found in LEAVES:
-        for option in found.command.params:
-            if isinstance(option, click.Option) and not option.is_flag:
-                kind = option.type.name.removesuffix(" range")
-                yield from ((found, option, value) for value in INVALID_VALUES.get(kind, ()))
+def list_invalid_values(command: click.Command) -> Iterator[tuple[click.Option, str]]:
+    for option in command.params:
+        if isinstance(option, click.Option) and not option.is_flag:
+            kind = option.type.name.removesuffix(" range")
+            yield from ((option, value) for value in INVALID_VALUES.get(kind, ()))
 
 
-@pytest.mark.parametrize(
-    ("found", "option", "value"),
-    [pytest.param(*each, id=f"{each[0]} {each[1].opts[0]} {each[2][:9] or 'empty'}") for each in wrong_values()],
-)
-def test_invalid_value_fails_before_command_runs(
-    found: CommandPath, option: click.Option, value: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def runs(**_: object) -> None:
-        raise AssertionError(f"{found} runs with {option.opts[0]}={value}")
+@pytest.mark.parametrize("found", [each for each in LEAVES if any(list_invalid_values(each.command))], ids=str)
+def test_invalid_value_fails_before_command_runs(found: CommandPath, monkeypatch: pytest.MonkeyPatch) -> None:
+    def runs(**given: object) -> None:
+        raise AssertionError(f"{found} runs with {given}")
 
     monkeypatch.setattr(found.command, "callback", runs)
-    others = [word for each in found.command.params if each is not option for word in required_arguments(each)]
     arguments = ["-" for each in found.command.params if isinstance(each, click.Argument) and each.required]
-    name = max(option.opts, key=len)
-    line = usage_error(*found.path, *others, f"{name}={value}", *arguments)
-    assert name in line
-    assert len(line) < 300, "a wrong value is shown cut"
+    for option, value in list_invalid_values(found.command):
+        others = [word for each in found.command.params if each is not option for word in required_arguments(each)]
+        name = max(option.opts, key=len)
+        line = usage_error(*found.path, *others, f"{name}={value}", *arguments)
+        assert name in line
+        assert len(line) < 300, "a wrong value is shown cut"
 
 
 @every_leaf
@@ -311,8 +305,12 @@ def test_output_option_may_precede_command() -> None:
     ],
     ids=lambda each: " ".join(each) if isinstance(each, tuple) else "",
 )
-def test_long_running_commands_exit_130_on_ctrl_c(arguments: tuple[str, ...], first: str) -> None:
+def test_long_running_commands_exit_130_on_ctrl_c(
+    arguments: tuple[str, ...], first: str, directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """SIGINT is sent once the command has printed its first line or started its first subprocess."""
+    shutil.copy(directory / "cluster.yaml", tmp_path)  # these commands write files
+    monkeypatch.chdir(tmp_path)
     program = f"print('begins', flush=True); {PROGRAM[-1]}"
     command = [sys.executable, "-u", "-c", program, *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:

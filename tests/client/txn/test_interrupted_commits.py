@@ -31,8 +31,8 @@ from tests.client.scripted_io import Course, ScriptedIO, Step
 CLIENT = Path(raftcoord.client.__file__).parent
 
 
-def points() -> Iterator[Any]:
-    """List every step of every commit path."""
+def list_paths() -> Iterator[Any]:
+    """List every commit path, with the numbers of its steps."""
     courses: dict[str, tuple[str, dict[str, Any]]] = {
         "committed": ("abc", {}),
         "alone": ("a", {}),
@@ -54,41 +54,44 @@ def points() -> Iterator[Any]:
             whole.drive(whole.protocol.commit())
         except Aborted:
             assert course in ("resolved to abort", "refused", "refused at once")
-        for at in range(1, len(whole.done) + 1):
-            yield pytest.param(names, options, at, id=f"{course}-{at}")
+        yield pytest.param(names, options, range(1, len(whole.done) + 1), id=course)
 
 
 @pytest.mark.parametrize("behind", [False, True], ids=["before", "behind"])
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, asyncio.CancelledError, SystemExit])
-@pytest.mark.parametrize(("names", "options", "at"), list(points()))
+@pytest.mark.parametrize(("names", "options", "steps"), list(list_paths()))
 def test_interrupt_adds_note_and_releases_connections(
-    names: str, options: dict[str, Any], at: int, kind: type[BaseException], behind: bool
+    names: str, options: dict[str, Any], steps: range, kind: type[BaseException], behind: bool
 ) -> None:
-    course = Course(names, at=at, behind=behind, **options)
-    with pytest.raises(kind) as raised:
-        course.drive(course.protocol.commit(), kind())
-    (note,) = raised.value.__notes__
-    assert note.startswith("this transaction: " if course.is_local else f"transaction {course.coordinator.txid}: ")
-    assert truth(course) in note
-    for session in course.sessions:
-        assert len(course.endings(session)) == 1
-    assert all(step.kind == "close" for step in course.done[at:]), "nothing is sent to a database after an interruption"
+    for at in steps:
+        course = Course(names, at=at, behind=behind, **options)
+        with pytest.raises(kind) as raised:
+            course.drive(course.protocol.commit(), kind())
+        (note,) = raised.value.__notes__
+        assert note.startswith("this transaction: " if course.is_local else f"transaction {course.coordinator.txid}: ")
+        assert truth(course) in note, at
+        for session in course.sessions:
+            assert len(course.endings(session)) == 1, at
+        assert all(step.kind == "close" for step in course.done[at:]), (
+            "nothing is sent to a database after an interruption"
+        )
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, asyncio.CancelledError])
 @pytest.mark.parametrize("closing", [1, 2, 4])
-@pytest.mark.parametrize(("names", "options", "at"), list(points()))
+@pytest.mark.parametrize(("names", "options", "steps"), list(list_paths()))
 def test_second_interrupt_still_closes_connections(
-    names: str, options: dict[str, Any], at: int, closing: int, kind: type[BaseException]
+    names: str, options: dict[str, Any], steps: range, closing: int, kind: type[BaseException]
 ) -> None:
-    course = Course(names, at=at, closing=closing, **options)
-    with pytest.raises(kind) as raised:
-        course.drive(course.protocol.commit(), kind())
-    (note,) = raised.value.__notes__
-    assert truth(course) in note
-    assert course.is_local or str(course.coordinator.txid) in note
-    for session in course.sessions:
-        assert len(course.endings(session)) == 1
+    for at in steps:
+        course = Course(names, at=at, closing=closing, **options)
+        with pytest.raises(kind) as raised:
+            course.drive(course.protocol.commit(), kind())
+        (note,) = raised.value.__notes__
+        assert truth(course) in note, at
+        assert course.is_local or str(course.coordinator.txid) in note
+        for session in course.sessions:
+            assert len(course.endings(session)) == 1, at
 
 
 @pytest.mark.parametrize("times", [1, 2, 4])
@@ -121,12 +124,13 @@ def truth(course: Course) -> str:
 def test_scenarios_cover_all_commit_steps() -> None:
     """Enlistment is tested separately, on real databases."""
     kinds = set()
-    for parameters in points():
-        names, options, at = parameters.values
-        course = Course(names, at=at, **options)
-        with pytest.raises(KeyboardInterrupt):
-            course.drive(course.protocol.commit(), KeyboardInterrupt())
-        kinds.add(course.broken[0].kind)
+    for parameters in list_paths():
+        names, options, steps = parameters.values
+        for at in steps:
+            course = Course(names, at=at, **options)
+            with pytest.raises(KeyboardInterrupt):
+                course.drive(course.protocol.commit(), KeyboardInterrupt())
+            kinds.add(course.broken[0].kind)
     assert kinds == {"run", "start", "finish", "restore", "decide", "complete_later"}
 
 
