@@ -235,6 +235,7 @@ def test_unreachable_database_exits_5(shop: Shop) -> None:
 
 
 @each_database
+@pytest.mark.part("quick")
 def test_status_and_doctor_report_failing_held_and_overdue_work(shop: Shop) -> None:
     shop.order("fail", "message")
     assert read("status")["jobs"] == {"pending": 1, "failing": 0, "held": 0, "overdue": 0}

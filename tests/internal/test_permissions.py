@@ -111,6 +111,7 @@ def test_local_cluster_files_are_private(place: Path) -> None:
 
 @as_root
 @pytest.mark.parametrize("name", ["", "node.db", "node.db-shm", "journal-1", "node.mark", "LOCK"])
+@pytest.mark.part("quick")
 def test_other_user_cannot_lock_node_files(place: Path, name: str) -> None:
     db = NodeDb.open(place / "n1", cluster_name="demo", node="n1")
     try:

@@ -187,6 +187,7 @@ def test_cluster_requests_are_refused(client: Client, use: Callable[[Client], ob
         ({}, "no database is configured"),
     ],
 )
+@pytest.mark.part("quick")
 def test_start_is_refused(
     resources: dict[str, str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,6 +40,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return made(request, str(request.param), tmp_path)
 
 
+@pytest.mark.part("quick")
 def test_message_is_sent_only_after_commit(url: str) -> None:
     target = Remembering()
     with speaking(url) as other, closing(program(url)) as connection, relaying(url, target):

@@ -113,6 +113,7 @@ def test_hard_linked_file_is_refused(path: Path) -> None:
 @pytest.mark.skipif(
     sys.platform != "linux", reason="only on Linux, flock(2) on the file itself does not interfere with SQLite's locks"
 )
+@pytest.mark.part("quick")
 def test_file_itself_is_locked_not_only_its_path(held: AccountsFile, path: Path) -> None:
     path.with_name(f"{path.name}.lock").unlink()
     assert "is in use by another participant" in opened_elsewhere(path)

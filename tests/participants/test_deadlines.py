@@ -222,6 +222,7 @@ def test_hung_function_is_cancelled_in_both_phases(shop: Any, loop: asyncio.Abst
 
 
 @on_each_runner
+@pytest.mark.part("quick")
 def test_function_that_returns_after_its_cancellation_stores_nothing(shop: Any) -> None:
     async def continue_anyway(write: Write) -> None:
         with suppress(asyncio.CancelledError):

@@ -80,6 +80,7 @@ def book(instance: Any, room: int = 1) -> Callable[[], Any]:
 
 
 @pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.part("quick")
 def test_instances_with_url_are_exact(url: str, level: str) -> None:
     assert race(url, with_level(url, level)) == EXACT
 

@@ -102,6 +102,7 @@ def order(client: Client, method: str, payload: str) -> bool:
 
 
 @pytest.mark.parametrize("method", ["submit", "saga", "call"])
+@pytest.mark.part("quick")
 def test_stopping_instance_finishes_running_prepare_and_returns_queued_ones(
     method: str, client: Client, start: Start, workers: list[worker.Worker], tmp_path: Path
 ) -> None:

@@ -82,6 +82,7 @@ def order(
 
 
 @EACH_KIND
+@pytest.mark.part("quick")
 def test_old_foreign_branch_is_reported(order: Order, looking: Look, monkeypatch: Any, caplog: Any) -> None:
     order.prepare()
     resolver, command = looking(order.stock, "stock"), f"raftcoord resource finish-lost {order.cluster}"

@@ -43,6 +43,7 @@ def crash_after_charge(shop: Shop, step: Any = charge, key: str = "k", **options
 
 @EACH
 @pytest.mark.parametrize("order", ["step orders stock", "orders step stock", "stock step", "step"])
+@pytest.mark.part("quick")
 def test_commit_keeps_step_and_erases_arguments(shop: Shop, provider: Provider, order: str) -> None:
     def buy(tx: Attempt) -> None:
         for part in order.split():

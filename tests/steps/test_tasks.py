@@ -23,6 +23,7 @@ SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
 
 @EACH
 @pytest.mark.parametrize("home", ["first", "last", "never"])
+@pytest.mark.part("quick")
 def test_only_committed_tasks_and_messages_remain(shop: Shop, provider: Provider, home: str) -> None:
     def add(name: str) -> None:
         tx.after_commit(confirm, name)

@@ -85,6 +85,7 @@ def form_in_header(directory: Path) -> int:
     return int.from_bytes((directory / "node.db").read_bytes()[60:64], "big")
 
 
+@pytest.mark.part("quick")
 def test_earlier_format_is_upgraded(old: LegacyNode) -> None:
     assert form_in_header(old.directory) == old.form
     for _ in range(2):

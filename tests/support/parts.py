@@ -18,41 +18,53 @@ from tests.support.paths import ROOT
 PARTS: Final = ("quick", "rest")
 _PACKAGE_ALIASES: Final = ("cli", "internal", "no_nodes", "services")
 """Folders that test a package of another name."""
-_LEFT_OUT: Final = (
-    *(f"tests/{package}/" for package in ("admin", "testing", "tls", "tools")),
-    *(f"tests/{package}/" for package in ("django", "flask", "integrations", "outbox", "services", "steps")),
-    *(f"tests/storage/test_{subject}.py" for subject in ("formats", "page_sums")),
-    "tests/cli/test_prepared.py",
-    "tests/consensus/test_membership_storms.py",
-    "tests/node/test_client_mixes.py",
-    "tests/node/test_hostile_clients.py",
-    "tests/no_nodes/test_switching.py",
-    "tests/participants/orm/test_alembic.py",
-    "tests/participants/orm/test_async_sessions.py",
-    "tests/participants/orm/test_remedies.py",
-    "tests/participants/orm/test_scoped_sessions.py",
-    "tests/participants/orm/test_sqlalchemy_checkouts.py",
-    "tests/participants/test_changed_classes.py",
-    "tests/participants/test_clusters.py",
-    "tests/participants/test_committing_functions.py",
-    "tests/participants/test_conformance.py",
-    "tests/participants/test_connection_check.py",
-    "tests/participants/test_everyday_tasks.py",
-    "tests/participants/test_migrations.py",
+_LEFT_OUT_FOLDERS: Final = (
+    *("admin", "telemetry", "testing", "tls", "tools"),
+    *("django", "flask", "integrations", "no_nodes", "outbox", "participants/orm", "services", "steps"),
 )
-"""Tools, frameworks and other features that the README does not show, and long series of rare events."""
+_LEFT_OUT_SUBJECTS: Final = {
+    "cli": "bench lab lock outbox prepared running_payloads separate_hosts sim top unlock_copy without_nodes",
+    "client": "batch_window docstrings locks",
+    "client/transport": "cluster_identity preflight",
+    "client/txn": "calls retry transaction_lifetime transaction_locks",
+    "consensus": "identity membership membership_storms wire",
+    "databases": "interrupted open_files sqlite_rows stalled_commits timeouts transaction_locks transient_errors",
+    "internal": "permissions",
+    "node": (
+        "backlog client_mixes commit_pauses hostile_clients http_connection http_search http_stream "
+        "idle_costs large_payloads openapi voter_costs"
+    ),
+    "participants": (
+        "accounts_lock caught_conflicts changed_classes check clusters committing_functions conformance "
+        "connection_check deadlines deferred_constraints everyday_tasks exception_texts generated_programs "
+        "groups http_lost_data http_service instance_lock instances long_lists migrations open_commits "
+        "outages reloaders repeated_requests steps stock_example"
+    ),
+    "resolver": "failover handoff lost_ledger pausing process standby workers",
+    "rpc": "blocking connection_limits large_requests",
+    "storage": "damage formats page_sums running_damage txid_times",
+}
+"""For each folder, the SUBJECT of each file test_SUBJECT.py, separated by spaces."""
+_LEFT_OUT: Final = (
+    *(f"tests/{folder}/" for folder in _LEFT_OUT_FOLDERS),
+    *(f"tests/{folder}/test_{each}.py" for folder, names in _LEFT_OUT_SUBJECTS.items() for each in names.split()),
+)
+"""Tools, frameworks and other features that the README does not show, costs, and long series of rare events.
+
+A test in these files is quick only if it has the marker ``part("quick")``, which samples of their promises have.
+"""
 _SAMPLES: Final = (
     "tests/flask/test_extension.py",
     "tests/integrations/test_django.py",
     "tests/integrations/test_fastapi.py",
     "tests/integrations/test_sqlalchemy_sqlite.py",
-    "tests/outbox/test_put.py",
     "tests/services/test_calls.py",
     "tests/steps/test_fastapi.py",
     "tests/steps/test_keys.py",
     "tests/steps/test_undo.py",
 )
 """The exceptions to ``_LEFT_OUT``: the README's keys, and a few tests of each framework and feature."""
+_QUICK_MARKER: Final = 'mark.part("quick")'
 _COSTLY_MARKERS: Final = ("slow", "cluster", "real_start")
 _OPTIONAL_SERVER: Final = re.compile("maria|mysql|asyncmy|redis|valkey|mongo|nats|kafka|rabbit|pooler", re.IGNORECASE)
 """Matches the id of a test that needs an optional server, or the name of one of its fixtures."""
@@ -63,16 +75,21 @@ def is_quick(item: pytest.Item) -> bool:
     """Return whether a test belongs to the quick part."""
     if not _is_package_folder(item.path.parent, item.config):
         return False
+    names = (item.nodeid, *getattr(item, "fixturenames", ()))
+    if _OPTIONAL_SERVER.search(" ".join(names)):
+        return False
     if marker := item.get_closest_marker("part"):
         if len(marker.args) != 1 or marker.args[0] not in PARTS:
             raise pytest.UsageError(f"{item.nodeid}: part must be 'quick' or 'rest', got {marker.args}")
         return marker.args == ("quick",)
-    if item.nodeid.startswith(_LEFT_OUT) and not item.nodeid.startswith(_SAMPLES):
+    if _is_left_out(item.nodeid) or "in_new_process" in names:
         return False
-    names = (item.nodeid, *getattr(item, "fixturenames", ()))
-    if "in_new_process" in names:
-        return False
-    return not any(map(item.get_closest_marker, _COSTLY_MARKERS)) and not _OPTIONAL_SERVER.search(" ".join(names))
+    return not any(map(item.get_closest_marker, _COSTLY_MARKERS))
+
+
+def _is_left_out(name: str) -> bool:
+    """Return whether the file or test ``name`` needs a marker to be in the quick part."""
+    return name.startswith(_LEFT_OUT) and not name.startswith(_SAMPLES)
 
 
 def _is_package_folder(folder: Path, config: pytest.Config) -> bool:
@@ -144,10 +161,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Save the time to import the folders that have no quick tests."""
-    if get_part(config) == "quick" and collection_path.is_dir() and not _is_package_folder(collection_path, config):
-        return True
-    return None
+    """Save the time to import the folders and files that have no quick tests."""
+    if get_part(config) != "quick":
+        return None
+    if collection_path.is_dir():
+        return not _is_package_folder(collection_path, config) or None
+    if not collection_path.match("test_*.py"):
+        return None
+    name = collection_path.relative_to(config.rootpath).as_posix()
+    return (_is_left_out(name) and _QUICK_MARKER not in collection_path.read_text("utf-8")) or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -139,6 +139,7 @@ def write_through_driver(engine: sa.Engine) -> None:
 
 
 @on_all
+@pytest.mark.part("quick")
 def test_outside_write_fails_the_call_even_if_it_is_caught(shop: Shop) -> None:
     for write in (write_in_session, write_after_commit, write_in_autocommit, drop_table):
 
