@@ -76,14 +76,15 @@ def test_nothing_commits_after_the_key_or_a_step_is_rolled_back(app: Flask, shop
 
 
 @on_postgresql
-def test_select_that_writes_does_not_commit_without_the_key(app: Flask, shop: Shop) -> None:
+@pytest.mark.parametrize("query", [text("SELECT place()"), select(func.place())], ids=["text", "select"])
+def test_select_that_writes_does_not_commit_without_the_key(app: Flask, shop: Shop, query: Any) -> None:
     shop.query("CREATE FUNCTION place() RETURNS void LANGUAGE sql AS $$ INSERT INTO orders VALUES ('tea') $$")
 
     @app.post("/place")
     @raft.atomic(**KEYED)
     def place() -> str:
         db.session.rollback()
-        db.session.execute(text("SELECT place()"))
+        db.session.execute(query)
         return ""
 
     with pytest.raises(LocalProtocolError, match="discarded its key"):
@@ -120,6 +121,7 @@ def test_form_is_shown_again_after_a_rollback(app: Flask) -> None:
 def test_form_can_be_shown_again_with_any_kind_of_query(app: Flask) -> None:
     reads: dict[str, Callable[[], object]] = {
         "text": lambda: db.session.scalar(text("SELECT count(*) FROM orders")),
+        "comment": lambda: db.session.scalar(text("/* form */ SELECT count(*) FROM orders")),
         "with": lambda: db.session.scalar(text("WITH o AS (SELECT * FROM orders) SELECT count(*) FROM o")),
         "union": lambda: db.session.scalar(select(func.count(Order.name)).union(select(func.count(Order.name)))),
         "connection": lambda: db.session.connection().scalar(select(func.count(Order.name))),
