@@ -272,11 +272,11 @@ class SqliteParticipant(SeveralClusters):
         branch = self._prepared.get(self._branch_key(txid))
         return None if branch is None else {"payload": branch.describe(), "result": None}
 
-    def _get_history(self) -> StoreHistory:
+    def _get_store_history(self) -> StoreHistory:
         return self._histories[self._suffix]
 
     def _verify_store_history(self) -> None:
-        self._get_history().verify(
+        self._get_store_history().verify(
             lambda txids: {txid: self._branch_state(self._branch_key(txid), 0) for txid in txids}
         )
 
@@ -481,7 +481,7 @@ class SqliteParticipant(SeveralClusters):
 
     # -- the end of a batch ---------------------------------------------------------------------------------------
 
-    def _identify(self) -> dict[str, object]:
+    def _get_job_hash_parts(self) -> dict[str, object]:
         """Return what identifies this participant in a job's hash; see steps/own_objects.py."""
         return {"<file>": self._file.path}
 

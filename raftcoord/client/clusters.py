@@ -60,7 +60,7 @@ class _ClustersBase[C: (Client, AsyncClient)]:
         """The cluster names, in the order in which their configuration files were given."""
         return tuple(self._configs)
 
-    def _identify(self) -> dict[str, object]:
+    def _get_job_hash_parts(self) -> dict[str, object]:
         """Return what identifies this object in a job's hash; see steps/own_objects.py."""
         return {"names": self.names, "<configs>": self._configs}
 

@@ -113,7 +113,7 @@ class ResourceConfig:
         """Return a string that identifies the database, regardless of the URL scheme. Raises ConfigError."""
         return f"{self.database().name} {self.shown().partition(' ')[2]}"
 
-    def _identify(self) -> dict[str, object]:
+    def _get_job_hash_parts(self) -> dict[str, object]:
         """Return what identifies this resource in a job's hash; see steps/own_objects.py."""
         try:
             url = Url.parse(self.url())

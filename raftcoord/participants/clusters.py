@@ -188,11 +188,11 @@ class ClusterPart(Participant):
         """Return the reason why the shared state is unavailable, or ""."""
         return self._whole.state_trouble()
 
-    def _get_history(self) -> StoreHistory | None:
+    def _get_store_history(self) -> StoreHistory | None:
         if self._part is None:
             return None
         with self._whole.using(self._part) as whole:
-            return whole._get_history()
+            return whole._get_store_history()
 
     def _verify_store_history(self) -> None:
         with self._whole.using(self._require_part()) as whole:

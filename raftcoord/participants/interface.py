@@ -236,7 +236,7 @@ class Participant(abc.ABC):
         """The log for failed commits and aborts, which are retried without a limit."""
         return RateLimitedLogger(_log, lambda: monotonic() / _TRACEBACK_INTERVAL_S)
 
-    def _get_history(self) -> StoreHistory | None:
+    def _get_store_history(self) -> StoreHistory | None:
         """Return what the store must contain, or None if the participant cannot detect lost commits."""
         return None
 

@@ -201,7 +201,7 @@ class SqlRequests(ManagedParticipant):
         return records.for_cluster(cluster) if cluster else records
 
     def _make_guard(self) -> StoreGuard:
-        return StoreGuard(self._sessions.check.identity, self._get_history().get_expected())
+        return StoreGuard(self._sessions.check.identity, self._get_store_history().get_expected())
 
     # -- the lock -------------------------------------------------------------------------------------------------
 
@@ -282,7 +282,7 @@ class SqlRequests(ManagedParticipant):
 
     def _make_guard_after(self, local: LocalTransaction, guard: StoreGuard) -> StoreGuard:
         """Return the guard that ``_make_guard`` will return when ``local``, which has checked ``guard``, commits."""
-        expected = self._get_history().get_expected()
+        expected = self._get_store_history().get_expected()
         for request in local.kept:
             if isinstance(request, Prepare):
                 seen = {txid for txid, state in guard.expected.items() if state is BranchState.PREPARED}
@@ -400,7 +400,7 @@ class SqlRequests(ManagedParticipant):
                 return []
             vote = self._vote_after_violation(error)
             return [(batch[0], MissingRow(vote) if error.code in _FOREIGN_KEY_CODES else vote)]
-        history = self._get_history()
+        history = self._get_store_history()
         seen = [*guard.expected]
         for request in local.kept:
             if isinstance(request, Prepare):

@@ -1,8 +1,8 @@
 """Represents raftcoord's own objects among the values that a step or task has captured.
 
 Their private state differs between processes and between releases, so it must not become part of a job's identity. An
-object is represented by the result of its method ``_identify``, or else by its public attributes. The attributes that
-the application has added count too. Jobs store a hash of these, so the result of ``_identify`` is a stored format.
+object is represented by the result of its method ``_get_job_hash_parts``, or else by its public attributes. The
+attributes that the application has added count too. Jobs store a hash of these, so that result is a stored format.
 """
 
 import dis
@@ -43,7 +43,7 @@ def get_public_name(value: Any) -> str:
 def get_parts(value: Any, *, with_public: bool) -> dict[str, Any]:
     """Return the values that represent an own function or instance, keyed by name.
 
-    With ``with_public``, the public attributes are included even if the object has ``_identify``.
+    With ``with_public``, the public attributes are included even if the object has ``_get_job_hash_parts``.
     """
     kind: Any = type(value)
     attributes = get_attributes(value)
@@ -52,13 +52,13 @@ def get_parts(value: Any, *, with_public: bool) -> dict[str, Any]:
     if issubclass(kind, tuple):
         attributes |= zip(getattr(kind, "_fields", ()), value, strict=False)
     parts: dict[str, Any] = {}
-    if with_public or not hasattr(kind, "_identify"):
+    if with_public or not hasattr(kind, "_get_job_hash_parts"):
         parts |= {name: each for name, each in attributes.items() if not name.startswith("_")}
-    if hasattr(kind, "_identify") or any(base is not object and not is_own(base) for base in kind.__mro__):
+    if hasattr(kind, "_get_job_hash_parts") or any(base is not object and not is_own(base) for base in kind.__mro__):
         own_names = _list_own_attributes(kind)
         parts |= {name: each for name, each in attributes.items() if name not in own_names}
     with suppress(AttributeError):  # the method is missing, or the object is still being initialized
-        parts |= kind._identify(value)
+        parts |= kind._get_job_hash_parts(value)
     return parts
 
 

@@ -31,7 +31,7 @@ def is_stopped(participant: Any) -> bool:
 
 
 def get_lost(participant: Any) -> set[TxId]:
-    return set(participant._get_history().get_lost())
+    return set(participant._get_store_history().get_lost())
 
 
 class LostCommitTests(abc.ABC):
@@ -55,7 +55,7 @@ class LostCommitTests(abc.ABC):
         scripted.commit(committed)
         scripted.abort(aborted)
         assert (scripted.prepared(), is_stopped(scripted)) == (set(), True)
-        scripted._get_history().accept(lost)
+        scripted._get_store_history().accept(lost)
         order(scripted)
 
     def test_sweep_detects_a_lost_confirm(self, server: Any, scripted: Any) -> None:
@@ -85,7 +85,7 @@ class LostCommitTests(abc.ABC):
         newest = vote(scripted)
         assert scripted.prepare(prepared, None)
         scripted.commit(committed)
-        assert {last, newest} <= scripted._get_history().get_expected().keys()
+        assert {last, newest} <= scripted._get_store_history().get_expected().keys()
         restore()
         assert (is_stopped(scripted), get_lost(scripted)) == (True, {last, newest})
 
@@ -144,6 +144,6 @@ class LostCommitTests(abc.ABC):
             for part in parts:
                 part._verify_store_history()
                 order(part)
-                history = part._get_history()
+                history = part._get_store_history()
                 assert history is not None
                 assert len(history.get_expected()) <= 2

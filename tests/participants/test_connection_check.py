@@ -196,7 +196,7 @@ def test_loss_is_detected_on_an_open_connection(site: Site, lost: str) -> None:
     else:
         run(site.first, f"DELETE FROM raftcoord_branches WHERE txid = '{txid}'")
     assert site.journal.prepare(TxId.new(), {}).cause is AbortCause.UNAVAILABLE
-    assert site.journal._get_history().get_lost() == [txid]
+    assert site.journal._get_store_history().get_lost() == [txid]
     assert site.journal.prepare(earlier, {}) == Vote.yes()
     site.journal.commit(earlier)
 
@@ -219,9 +219,9 @@ def test_lost_commit_is_reported_once(site: Site, lost: str, caplog: pytest.LogC
     (error,) = list_errors(caplog)
     assert str(txid) in error
     assert "`raftcoord txn acknowledge --all --of journal --as YOUR-NAME`" in error
-    assert site.journal._get_history().loss_count == 1
+    assert site.journal._get_store_history().loss_count == 1
     assert site.journal.prepare(TxId.new(), {}).cause is AbortCause.UNAVAILABLE
-    site.journal._get_history().accept([txid])
+    site.journal._get_store_history().accept([txid])
     site.journal.commit(site.prepare())
 
 

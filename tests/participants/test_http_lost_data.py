@@ -36,7 +36,7 @@ class Shop:
         stack.callback(self.service.stop)
         self._stack = stack
         self.adapter = self.start_adapter()
-        self.history = self.adapter._get_history()
+        self.history = self.adapter._get_store_history()
 
     def start_adapter(self) -> HttpParticipant:
         adapter = HttpParticipant(Service(self.service.url, b""), wall_ms=lambda: self.now_ms)
@@ -199,7 +199,7 @@ def test_restarted_adapter_expects_the_commits_that_a_node_names(make_shop: Make
     lost = shop.sell()
     shop.switch_to("backup.db")
     restarted = shop.start_adapter()
-    restarted._get_history().expect_commits([lost])
+    restarted._get_store_history().expect_commits([lost])
     shop.assert_refuses("has lost commits", restarted)
 
 
@@ -283,5 +283,5 @@ def test_concurrent_adapters_finish_each_others_branches(
     assert len(shop.service.requests) - 2 * count <= extra_max
     for adapter in adapters:
         adapter._verify_store_history()
-        assert not adapter._get_history().has_loss
+        assert not adapter._get_store_history().has_loss
     assert shop.service.branches.report() == {"taken": {"tea": count * 4 // 5}}

@@ -16,7 +16,7 @@ ORDINARY_NAMES = frozenset(
         *("_abort", "_begin", "_cancel", "_commit", "_confirm", "_connect", "_execute", "_reserve", "_rollback"),
         *("_cache", "_chain", "_client", "_connection", "_db", "_durability", "_lock", "_log", "_reconnects"),
         *("_check", "_check_payload", "_parse_payload", "_validate", "_validate_payload", "_verify_history"),
-        *("_end_request", "_get_records", "_read_again", "_waiting_since"),
+        *("_end_request", "_get_history", "_get_records", "_identify", "_read_again", "_waiting_since"),
     }
 )
 

@@ -72,7 +72,7 @@ class TransactionBlock:
         """
         return self._coordinator.txid
 
-    def _identify(self) -> dict[str, object]:
+    def _get_job_hash_parts(self) -> dict[str, object]:
         """Return what identifies this transaction in a job's hash; see steps/own_objects.py."""
         return {"txid": self._lock_txid}
 

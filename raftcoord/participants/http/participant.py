@@ -158,7 +158,7 @@ class HttpParticipant(Participant):
         """Return the service's prepared txids, or the last known ones during an outage."""
         return self._known.refresh(self._guard.list_prepared, self.state_trouble)
 
-    def _get_history(self) -> StoreHistory:
+    def _get_store_history(self) -> StoreHistory:
         return self._guard.history
 
     def _verify_store_history(self) -> None:

@@ -69,7 +69,7 @@ def test_lost_commits_are_listed_until_repaired_and_pruned_ones_are_not(
         lost = [commit(0), commit(1), commit(5)]
         run_transaction(url, *backup)
         bank.abort(lost[0])
-        bank._get_history().accept(lost)
+        bank._get_store_history().accept(lost)
         commit(0)
 
         report, found = run_audit(nodes, url)

@@ -133,17 +133,17 @@ def test_branch_that_is_newer_than_the_snapshot_is_committed(
     with pytest.raises(NotPrepared):
         scripted.commit(unknown := TxId.new())
     assert server.db.raftcoord_branches.count_documents({}) == 0
-    scripted._get_history().accept([unknown])
+    scripted._get_store_history().accept([unknown])
     monkeypatch.setattr(MongoRecords, "find", find_before_prepare)
     scripted.commit(txid)
-    assert (counter(server.db), scripted.prepared(), scripted._get_history().has_loss) == (2, set(), False)
+    assert (counter(server.db), scripted.prepared(), scripted._get_store_history().has_loss) == (2, set(), False)
 
 
 def test_missing_branch_is_reported_only_with_a_majority(server: Server, scripted: Scripted) -> None:
     """A deposed primary lacks the branches that its successor has prepared."""
     with server.failing("commitTransaction", writeConcernError=NO_MAJORITY), pytest.raises(StorageError):
         scripted.commit(TxId.new())
-    assert not scripted._get_history().has_loss
+    assert not scripted._get_store_history().has_loss
 
 
 @pytest.mark.parametrize("command", ["update", "commitTransaction"])

@@ -42,10 +42,10 @@ def test_yes_survives_a_failover_and_a_rolled_back_prepare_has_no_vote(
                 assert counter(first.db) == 2
             with pytest.raises(StorageError):
                 participant.commit(TxId.new())
-            observer._get_history().expect_commits([TxId.new()])
+            observer._get_store_history().expect_commits([TxId.new()])
             with pytest.raises(StorageError):  # a successor may have that commit
                 observer._verify_store_history()
-            assert not observer._get_history().has_loss
+            assert not observer._get_store_history().has_loss
         first.kill()
         replicate(others, is_on=True)
 

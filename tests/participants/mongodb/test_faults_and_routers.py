@@ -96,7 +96,7 @@ def finish_in_another_instance(first_url: str, second_url: str) -> str:
             assert first.vote(increment, txid)
             finish(txid)
             if finish == second.commit:  # as a node does
-                first._get_history().expect_commits([txid])
+                first._get_store_history().expect_commits([txid])
         first._verify_store_history()
         second._verify_store_history()
         assert second.vote(lambda db: None)

@@ -44,11 +44,11 @@ def test_commit_that_is_newer_than_the_snapshot_is_no_loss(
             other.commit(txid)
         return found
 
-    scripted._get_history().expect_commits([txid])
+    scripted._get_store_history().expect_commits([txid])
     monkeypatch.setattr(MongoRecords, "find", find_before_order)
     vote(scripted)
     assert not get_lost(scripted)
-    assert txid in scripted._get_history().get_expected(), "the vote has not seen that commit"
+    assert txid in scripted._get_store_history().get_expected(), "the vote has not seen that commit"
 
 
 def test_request_has_one_read_and_loss_is_confirmed_with_the_strict_stable_api(server: Server) -> None:
