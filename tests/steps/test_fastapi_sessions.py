@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request
+from fastapi.responses import StreamingResponse
 from sqlalchemy import create_engine, orm, select, text, update
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -224,29 +225,43 @@ async def test_background_task_can_use_factory_session(site: Site) -> None:
 
 
 @on_postgresql
-async def test_background_task_can_start_a_transaction_before_a_dependency_commits(site: Site) -> None:
-    async def get_session() -> AsyncIterator[AsyncSession]:
-        async with sessions.begin() as session:
-            yield session
-
+@pytest.mark.parametrize("block", ["session", "client"])
+@pytest.mark.parametrize("place", ["background task", "body", "dependency"])
+async def test_transaction_after_the_response_does_not_roll_back_a_dependency(
+    site: Site, block: str, place: str
+) -> None:
     async def open_account(session: AsyncSession) -> None:
         session.add(Account(name="later", amount=1))
 
-    async def later() -> None:
-        async with sessions() as session:
-            await session.run(open_account)
+    async def run_in(here: str) -> None:
+        if here == place:
+            async with sessions() as session:
+                await session.run(open_account)
 
-    @site.app.post("/")
-    async def top_up(session: Annotated[AsyncSession, Depends(get_session)], tasks: BackgroundTasks) -> None:
-        (await session.get_one(Account, "me")).amount += 100
-        await session.after_commit(confirm, 1)
-        with pytest.raises(LocalProtocolError, match="inside another transaction"):
-            await later()
-        tasks.add_task(later)
+    async def begin() -> AsyncIterator[Any]:
+        async with sessions.begin() if block == "session" else client.transaction() as tx:
+            yield tx
+        commits.append(True)
 
+    async def count_usage() -> AsyncIterator[None]:
+        yield
+        await run_in("dependency")
+
+    async def stream() -> AsyncIterator[str]:
+        yield "paid"
+        await run_in("body")
+
+    @site.app.post("/", dependencies=[Depends(begin), Depends(count_usage)])
+    async def top_up(tx: Annotated[Any, Depends(begin)], tasks: BackgroundTasks) -> StreamingResponse:
+        await tx.after_commit(confirm, 1)
+        tasks.add_task(run_in, "background task")
+        return StreamingResponse(stream())
+
+    commits: list[bool] = []
     async with site.shop.async_client() as client:
         sessions = async_sessions_of(site.shop, client)
-        assert (await site.post(), site.amount()) == (200, 100)
+        assert await site.post() == 200
+    assert commits == [True]
     assert site.shop.orders.sql("SELECT amount FROM accounts WHERE name = 'later'")[0][0] == 1
 
 
