@@ -213,7 +213,7 @@ def list_invalid_values(command: click.Command) -> Iterator[tuple[click.Option, 
             yield from ((option, value) for value in INVALID_VALUES.get(kind, ()))
 
 
-@pytest.mark.parametrize("found", [each for each in LEAVES if any(list_invalid_values(each.command))], ids=str)
+@every_leaf
 def test_invalid_value_fails_before_command_runs(found: CommandPath, monkeypatch: pytest.MonkeyPatch) -> None:
     def runs(**given: object) -> None:
         raise AssertionError(f"{found} runs with {given}")
