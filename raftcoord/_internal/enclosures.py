@@ -4,7 +4,6 @@ It would stay committed after the rollback of the outer one, and a retry would c
 the enclosures that are open at its start, and is free of them once they have closed.
 """
 
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
@@ -13,10 +12,7 @@ from typing import Final
 from weakref import ref
 
 from raftcoord._internal import portable
-from raftcoord._internal.log_once import warn_once
 from raftcoord.errors import LocalProtocolError
-
-_log: Final = logging.getLogger("raftcoord.client")
 
 
 @dataclass(eq=False)
@@ -28,11 +24,9 @@ class Enclosure:
     allows_keys: bool = False
     is_open: bool = False
     may_outlast_response: bool = False
-    """Whether this is a ``with`` block in an asyncio task, which only logs an inner transaction.
-
-    A FastAPI dependency or an ASGI middleware keeps such a block open while background tasks and a streamed body run.
-    A refusal there would roll back a request whose caller has received a success. The block is never repeated.
-    """
+    """Whether this is a ``with`` block in an asyncio task, as in a FastAPI dependency or an ASGI middleware."""
+    has_responded: bool = False
+    """Whether such a block is still open after the response. Background tasks may then start transactions."""
 
     def enter(self) -> None:
         """Make this enclose the current context, until it is closed or garbage-collected."""
@@ -51,20 +45,17 @@ def _list_enclosures() -> list[Enclosure]:
 def refuse_if_nested(what: str, *, has_key: bool = False, own: Enclosure | None = None) -> None:
     """Raise LocalProtocolError if the caller must not start a transaction. ``what`` names it, as in "submit()"."""
     for enclosure in reversed(_list_enclosures()):
-        if enclosure is own or (has_key and enclosure.allows_keys):
-            continue
-        if enclosure.may_outlast_response:
-            warn_once(
-                _log,
-                f"{what} has started inside another transaction's `with` block, and stays committed if that block is "
-                f"rolled back. {enclosure.remedy}. If it is independent, as in a background task, start it inside "
-                "`with raftcoord.separately():`",
-            )
-        else:
+        if enclosure is not own and not enclosure.has_responded and not (has_key and enclosure.allows_keys):
             raise LocalProtocolError(
                 f"{what} cannot start inside {enclosure.description}. Nothing was done. {enclosure.remedy}. If you "
                 "want an independent transaction, start it inside `with raftcoord.separately():`"
             )
+
+
+def note_response() -> None:
+    """Record that the current context has begun to send its request's response."""
+    for enclosure in _list_enclosures():
+        enclosure.has_responded = enclosure.may_outlast_response
 
 
 @contextmanager

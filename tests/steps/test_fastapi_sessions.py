@@ -254,6 +254,8 @@ async def test_transaction_after_the_response_does_not_roll_back_a_dependency(
     @site.app.post("/", dependencies=[Depends(begin), Depends(count_usage)])
     async def top_up(tx: Annotated[Any, Depends(begin)], tasks: BackgroundTasks) -> StreamingResponse:
         await tx.after_commit(confirm, 1)
+        with pytest.raises(LocalProtocolError, match="inside another transaction"):
+            await run_in(place)
         tasks.add_task(run_in, "background task")
         return StreamingResponse(stream())
 

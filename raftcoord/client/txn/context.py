@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftcoord._internal import failure_points
 from raftcoord._internal.enclosures import Enclosure, refuse_if_nested, separately
 from raftcoord._internal.failure_points import Point
+from raftcoord._internal.starlette_responses import watch_responses
 from raftcoord._internal.user_code import current_task
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.joined.locks import JoinedLocks
@@ -267,6 +268,8 @@ class TransactionBlock:
         """Record whether the block can outlast a response. A session can be used in a task and in threads."""
         is_in_task = self._enclosure.may_outlast_response or current_task() is not None
         self._enclosure.may_outlast_response = is_in_task and self._request is None
+        if self._enclosure.may_outlast_response:
+            watch_responses()
 
     def _set_as_current(self) -> None:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""

@@ -189,42 +189,25 @@ async def start_tasks_in_block(cluster: OneNodeCluster, client: Client) -> None:
     async def submit_many() -> None:
         async_client.submit_many([PAYMENT])
 
-    async def work(_: object) -> None:
-        later.append(asyncio.create_task(submit_later()))
-        for call in (
-            async_client.submit(PAYMENT),
-            async_client.saga(PAYMENT),
-            async_client.run(lambda tx: tx.call("bank", 300)),
-            enter_block(),
-            submit_many(),
-            asyncio.to_thread(client.submit, PAYMENT),
-        ):
-            with is_refused():
-                await asyncio.gather(call)
-        assert reserved == []
-        with raftcoord.separately():
-            independent = asyncio.create_task(async_client.submit(PAYMENT))
-        assert await independent
-
-    later: list[asyncio.Task[Any]] = []
     async with AsyncClient.from_config(cluster.config) as async_client:
-        await async_client.run(work)
-        has_ended.set()
-        assert await later[0]
-
-
-def test_with_block_in_a_task_logs_an_inner_transaction(
-    cluster: OneNodeCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def submit_in_block() -> None:
-        async with AsyncClient.from_config(cluster.config) as client, client.transaction():
+        async with async_client.transaction():
+            later = asyncio.create_task(submit_later())
+            for call in (
+                async_client.submit(PAYMENT),
+                async_client.saga(PAYMENT),
+                async_client.run(lambda tx: tx.call("bank", 300)),
+                enter_block(),
+                submit_many(),
+                asyncio.to_thread(client.submit, PAYMENT),
+            ):
+                with is_refused():
+                    await asyncio.gather(call)
+            assert reserved == []
             with raftcoord.separately():
-                assert await client.submit(PAYMENT)
-            assert "stays committed" not in caplog.text
-            assert await client.submit(PAYMENT)
-
-    asyncio.run(submit_in_block())
-    assert "stays committed" in caplog.text
+                independent = asyncio.create_task(async_client.submit(PAYMENT))
+            assert await independent
+        has_ended.set()
+        assert await later
 
 
 @pytest.mark.skipif("fork" not in multiprocessing.get_all_start_methods(), reason="needs fork")
