@@ -1,7 +1,7 @@
 """Support for gevent, which runs all threads as greenlets of one real thread.
 
-asyncio records the running event loop per real thread. So while one greenlet runs a loop, all others appear to be
-inside it: Django refuses their queries, and they cannot run a second loop.
+asyncio records the running event loop and task per real thread. So while one greenlet runs a loop, all others appear to
+be inside it: Django refuses their queries, and they cannot run a second loop or its tasks.
 """
 
 import asyncio
@@ -9,6 +9,8 @@ import functools
 import sys
 import weakref
 from typing import Any
+
+type _Running = tuple[asyncio.AbstractEventLoop, asyncio.Task[Any] | None]
 
 
 def current() -> Any:
@@ -25,11 +27,11 @@ def isolate_event_loops() -> None:
 
 @functools.cache
 def _trace_switches(hub: Any) -> None:
-    """Install a greenlet tracer that saves and restores the running loop when the hub switches greenlets.
+    """Install a greenlet tracer that saves and restores the running loop and task when the hub switches greenlets.
 
     Wrapping ``select`` is not enough: a loop also yields when it logs, takes a lock or starts a thread.
     """
-    waiting: weakref.WeakKeyDictionary[Any, asyncio.AbstractEventLoop] = weakref.WeakKeyDictionary()
+    waiting: weakref.WeakKeyDictionary[Any, _Running] = weakref.WeakKeyDictionary()
     greenlet = sys.modules["greenlet"]
     earlier = greenlet.gettrace()
 
@@ -37,10 +39,16 @@ def _trace_switches(hub: Any) -> None:
         origin, target = greenlets
         if target is hub:  # other switches, such as SQLAlchemy's, stay inside the loop
             if (loop := asyncio._get_running_loop()) is not None:
-                waiting[origin] = loop
+                task = asyncio.current_task(loop)
+                waiting[origin] = loop, task
+                if task is not None:
+                    asyncio._leave_task(loop, task)
                 asyncio._set_running_loop(None)
         elif target in waiting:
-            asyncio._set_running_loop(waiting.pop(target))
+            loop, task = waiting.pop(target)
+            asyncio._set_running_loop(loop)
+            if task is not None:
+                asyncio._enter_task(loop, task)
         if earlier is not None:
             earlier(event, greenlets)
 
