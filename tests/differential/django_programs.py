@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final
 from unittest import mock
 
@@ -408,8 +409,8 @@ def hooks_are_dropped_by_rollback(run: Run) -> None:
 @program
 def robust_hook(run: Run) -> None:
     with TestCase().assertLogs("django.db.backends.base", logging.ERROR) as logs:
-        run.block(lambda: [transaction.on_commit(throw, robust=True), run.mark(), hook(run, "runs")])
-    run.see(len(logs.records))
+        run.block(lambda: [transaction.on_commit(partial(throw), robust=True), run.mark(), hook(run, "runs")])
+    run.see(["throw" in each.getMessage() for each in logs.records])
 
 
 @program
