@@ -72,7 +72,7 @@ _MESSAGE_TEMPLATES: Final[dict[str, tuple[str, str, str]]] = {
     WorkKind.MESSAGES: ("outbox message", "outbox messages", "of the topic {name} in {branch} {verb} not sent"),
 }
 _FAILING_JOB_ADVICE: Final = (
-    "A worker retries each job that is not held.",
+    "If a worker is running, it retries each job that is not held.",
     "Correct the cause, and then retry, release or give up the jobs. To list them:",
     "raftcoord job ls",
 )
