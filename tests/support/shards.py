@@ -25,6 +25,8 @@ DURATIONS: Final = ROOT / "tests" / "durations.txt"
 LISTED_S_MIN: Final = 3
 SPARE_S: Final = range(12, 45)
 """The durations of the spare files. Longer ones must start early, and shorter ones are too many to collect."""
+QUICK_SPARE_S: Final = range(6, 12)
+"""The same for the quick part, which a long file at its end would delay by a fifth."""
 _GROUP: Final = re.compile(r'mark\.(cluster\b|xdist_group\("\w+"\))')
 _OTHERS_KEY: Final = pytest.StashKey[frozenset[Path]]()
 _SPARE_KEY: Final = pytest.StashKey[list[Path]]()
@@ -37,9 +39,9 @@ def read_durations(part: str | None) -> dict[str, float]:
     return {name: float(values[PARTS.index(part)]) if part else sum(map(float, values)) for name, *values in rows}
 
 
-def find_spare(texts: Mapping[str, str], seconds: Mapping[str, float]) -> list[str]:
+def find_spare(texts: Mapping[str, str], seconds: Mapping[str, float], spare_s: range = SPARE_S) -> list[str]:
     """Return the spare files among the keys of ``texts``, the longest first."""
-    spare = [name for name, text in texts.items() if int(seconds.get(name, 1)) in SPARE_S and not _GROUP.search(text)]
+    spare = [name for name, text in texts.items() if int(seconds.get(name, 1)) in spare_s and not _GROUP.search(text)]
     return sorted(spare, key=lambda name: (-seconds[name], name))
 
 
@@ -68,7 +70,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if worker.get("is_shard"):
         texts = {str(path.relative_to(ROOT)): path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py")}
         seconds = read_durations(get_part(config))
-        spare = find_spare(texts, seconds)
+        spare = find_spare(texts, seconds, QUICK_SPARE_S if get_part(config) == "quick" else SPARE_S)
         config.stash[_SPARE_KEY], config.stash[_CLAIMED_KEY] = [ROOT / name for name in spare], {}
         texts = {name: text for name, text in texts.items() if name not in spare}
         own = divide(texts, seconds, worker["workercount"])[int(worker["workerid"].removeprefix("gw"))]

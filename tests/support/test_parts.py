@@ -1,6 +1,7 @@
 """Each default test is in exactly one part, and each command runs the parts that it should."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -143,7 +144,7 @@ def test_scripts_run_their_steps_and_stop_at_a_failure(tmp_path: Path, command: 
         environment = {"PATH": os.environ["PATH"], "CODE": str(code)}
         done = subprocess.run(command.split(), cwd=tmp_path, env=environment, capture_output=True, text=True)
         assert done.returncode == code, done.stderr
-        return ", ".join(done.stdout.replace(" -n auto", "").splitlines())
+        return ", ".join(re.sub(" --disable-plugin-autoload .* -n auto", "", done.stdout).splitlines())
 
     assert run(0) == expected
     assert run(1).count("pytest") == 1
