@@ -84,6 +84,8 @@ def record_work(commit: Commit, servers: Servers, directory: Path) -> None:
     if commit.has("tls"):
         record_credentials(commit, directory / "tls")
         expected["tls"] = True
+    if commit.has("core/tables/key_times"):
+        expected["submits"] = record_submits(commit, directory / "submits")
     if commit.has("outbox"):
         expected["outbox"] = {"has_inbox": commit.has("outbox/inbox")}
     write_config(directory, http=False)
@@ -120,6 +122,13 @@ def record_credentials(commit: Commit, folder: Path) -> None:
     with commit.running_node(folder):
         commit.command(folder, "certs revoke client:leaked")
         commit.command(folder, "certs revoke client:lost")
+
+
+def record_submits(commit: Commit, folder: Path) -> Any:
+    folder.mkdir()
+    write_config(folder, http=False)
+    with commit.running_node(folder):
+        return json.loads(commit.run(folder, "submits"))
 
 
 def record_home(commit: Commit, servers: Servers, directory: Path, kind: str) -> Any:

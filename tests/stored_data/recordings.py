@@ -19,7 +19,7 @@ DATABASES: Final = ("sqlite", "postgresql", "mariadb")
 FRAMEWORKS: Final = ("django", "fastapi")
 
 _NIGHTLY: Final = ("ec4f9613", "d79149e5", "df373126", "1e9a7d05", "e283da60")
-"""The commits between 7180de2a and df398f54. The default tests that start a node use only those two."""
+"""The commits between 7180de2a and df398f54. The default tests that start a node omit them."""
 
 
 def list_commits(archive: str) -> list[str]:
