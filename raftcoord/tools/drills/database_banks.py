@@ -64,7 +64,7 @@ class DatabaseBanks:
     def connect(self) -> Any:
         """Open an application connection with autocommit off."""
         if self.is_sqlite:
-            return sqlite3.connect(self.url.removeprefix("sqlite:///"), LOCK_WAIT_S)
+            return sqlite3.connect(self.url.removeprefix("sqlite:///"), timeout=LOCK_WAIT_S)
         # Drill programs reconnect often, and MySQL's default TLS would consume most of their CPU time.
         session = drivers.connect(self.url + ("?ssl_disabled=true" if self.url.startswith("mysql:") else ""))
         connection = session.connection

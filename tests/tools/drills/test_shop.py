@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from click.testing import CliRunner
 
 from raftcoord import TxId
 from raftcoord.tools.drills import catalog
+from raftcoord.tools.drills.database_banks import LOCK_WAIT_S, DatabaseBanks
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.paying_program import PayingJob
 from raftcoord.tools.drills.shop_provider import FakeProvider, ProviderCall, Sale, audit_provider
@@ -65,6 +67,11 @@ def test_audit_detects_provider_discrepancies(kind: str, calls: list[ProviderCal
 def test_unsupported_option_is_rejected(option: str) -> None:
     done = CliRunner().invoke(main, ["drill", "run", "shop", option])
     assert (done.exit_code, "drill shop " in done.output) == (2, True)
+
+
+def test_program_can_connect_to_sqlite(tmp_path: Path) -> None:
+    with closing(DatabaseBanks("orders", f"sqlite:///{tmp_path}/orders.db").connect()) as connection:
+        assert connection.execute("PRAGMA busy_timeout").fetchall() == [(LOCK_WAIT_S * 1000,)]
 
 
 def test_workers_and_programs_use_separate_kill_files() -> None:
