@@ -17,7 +17,7 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Damage, Heuristic
 from raftcoord.core.tables.decision import GROUPED_ROWS_VERSION, SPAN_MS, Decision, end_of_span
-from raftcoord.core.tables.decisions import Complete, Decide
+from raftcoord.core.tables.decisions import Complete, Decide, Decisions
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.table import NO_CHANGES, Command, TableChange
 from raftcoord.core.tables.version import CAUSES, RaiseVersion
@@ -406,6 +406,16 @@ def a_group_of_decisions(directory: Path) -> tuple[NodeDb, list[Decision], int]:
     db.write(write(changes={"version": TableChange(fields={"version": GROUPED_ROWS_VERSION})}))
     db.write(write(append=rows(2, 5), changes=puts(*made), applied=(3, 1)))
     return db, made, START_MS + start
+
+
+@pytest.mark.parametrize("excess", [1 << 32, -(1 << 32)])
+def test_flags_with_damaged_upper_bits_are_refused(tmp_path: Path, excess: int) -> None:
+    db, _, _ = a_group_of_decisions(tmp_path)
+    with closing(db), closing(sqlite3.connect(tmp_path / "node.db")) as raw:
+        row = raw.execute("SELECT txid, flags, record, crc FROM decisions").fetchone()
+    key, flags, record, crc = row
+    assert Decisions.rows.is_right(*row)
+    assert not Decisions.rows.is_right(key, flags + excess, record, crc)
 
 
 @pytest.mark.parametrize("damaged", ["flags", "txid"])
