@@ -281,8 +281,7 @@ def fetch_kafka(night: Night) -> Path:
 def install_drivers(night: Night, *more: str) -> str:
     """Install the drivers that the default environment lacks, and the packages ``more``, for PYTHONPATH."""
     compiled = ("mysqlclient", "mariadb") if shutil.which("mariadb_config") else ()
-    # The C extension of its later releases needs a newer OpenSSL than Debian 12 has.
-    return night.with_packages("mysql-connector-python==9.2.0", *compiled, *more)
+    return night.with_packages(*compiled, *more) if compiled or more else ""
 
 
 def cases(night: Night) -> None:
