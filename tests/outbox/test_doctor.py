@@ -8,7 +8,6 @@ import pytest
 
 from raftcoord.admin.doctor.findings import Severity
 from raftcoord.admin.doctor.named_servers import check_target
-from raftcoord.config import Config
 from raftcoord.outbox import NotDelivered
 from raftcoord.outbox.adapters import broker_for
 from tests.admin.doctor.rows import run_doctor
@@ -33,13 +32,13 @@ def test_working_broker_passes_and_gets_no_message(kind: type[Redis], start: Sta
     assert broker.messages() == []
 
 
-def test_lossy_redis_is_an_error_until_the_risk_is_accepted(start: Start, config: Config) -> None:
+def test_lossy_redis_is_an_error_until_the_risk_is_accepted(start: Start) -> None:
     broker = start(Redis, "--appendfsync", "everysec")
-    code, rows = run_doctor(config, "--to", f"orders={broker.url}")
+    code, rows = run_doctor("--to", f"orders={broker.url}")
     (row,) = [each for each in rows if each["subject"] == "topic orders"]
     assert (code, row["verdict"]) == (2, "error")
     assert "appendfsync is everysec" in row["what"]
-    assert run_doctor(config, "--to", f"orders={broker.url}{ACCEPT}")[0] == 0
+    assert run_doctor("--to", f"orders={broker.url}{ACCEPT}")[0] == 0
 
 
 def test_redis_user_without_the_permissions_is_an_error(start: Start) -> None:

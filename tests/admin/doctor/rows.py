@@ -6,15 +6,17 @@ from typing import Any
 
 from click.testing import CliRunner
 
+from raftcoord import testing
 from raftcoord.admin.doctor.findings import Row, Severity
-from raftcoord.config import Config
 from raftcoord.databases.programs import Result, SqlError, SqlProgram
 from raftcoord_cli.main import main
 
 
-def run_doctor(config: Config, *options: str) -> tuple[int, list[dict[str, Any]]]:
-    """Run the command in this process, and return its exit code and rows."""
-    result = CliRunner().invoke(main, ["doctor", *options, "-c", str(config.path), "-o", "json"])
+def run_doctor(*options: str) -> tuple[int, list[dict[str, Any]]]:
+    """Run the command on a new, healthy cluster, and return its exit code and rows."""
+    with testing.cluster() as cluster, cluster.client() as client:
+        client.cluster_id(timeout=60)  # waits for the leader
+        result = CliRunner().invoke(main, ["doctor", *options, "-c", str(cluster.config.path), "-o", "json"])
     return result.exit_code, json.loads(result.stdout)["rows"]
 
 
