@@ -100,6 +100,7 @@ def read_copy(db: NodeDb) -> list[Decision]:
     path = db.directory / "copy-1.tmp"
     check_snapshot(path, db.snapshot_to(path), cluster_name="demo", cluster="")
     with closing(sqlite3.connect(path)) as copy:
+        copy.text_factory = bytes  # as a node does; a flipped bit can mark the same bytes as text
         return sorted(each for row in copy.execute("SELECT * FROM decisions") for each in decode_decisions(*row))
 
 
