@@ -139,7 +139,7 @@ async def _inject_faults(log: Log, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 100))]
+    "seed", [pytest.param(seed, marks=() if seed in (0, 1, 2, 21) else pytest.mark.nightly) for seed in range(100)]
 )
 async def test_outcomes_and_locks_survive_erratic_participants(seed: int) -> None:
     rng, log, books = random.Random(seed), Log("n1", "n2"), ParticipantHistory()
