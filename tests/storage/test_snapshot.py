@@ -2,6 +2,7 @@
 
 import random
 import sqlite3
+import struct
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import ConfigError, CorruptionError, Halt, StorageError
 from raftcoord.storage import snapshot
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
+from raftcoord.storage.schema import PAGE_BYTES
 from tests.storage.sample_data import contents, decision, files_of, fill, info_of, items, opened, puts, rows, write
 
 
@@ -124,6 +126,18 @@ def test_snapshot_with_wrong_checksum_changes_nothing(tmp_path: Path, leader: No
     leader.close()
 
 
+def list_used_offsets(database: bytes) -> list[int]:
+    """Return the offsets of the nonzero bytes, except in the free middle of a page, which can hold stale rows."""
+    offsets: list[int] = []
+    for page in range(0, len(database), PAGE_BYTES):
+        header = page or 100  # the first page begins with the file's header
+        kind, _, cell_count, cells_at = struct.unpack_from(">BHHH", database, header)
+        is_leaf = kind & 8
+        pointers_end = header + (8 if is_leaf else 12) + 2 * cell_count
+        offsets += [*range(page, pointers_end), *range(page + cells_at, page + PAGE_BYTES)]
+    return [offset for offset in offsets if database[offset]]
+
+
 @pytest.mark.parametrize("count", [40, pytest.param(2000, marks=pytest.mark.nightly)])
 def test_snapshot_damaged_at_source_is_refused_or_harmless(
     tmp_path: Path, leader: NodeDb, follower: NodeDb, count: int
@@ -133,7 +147,7 @@ def test_snapshot_damaged_at_source_is_refused_or_harmless(
     info = leader.snapshot_to(path)
     whole = path.read_bytes()
     good = contents(leader)[1]
-    used = [offset for offset, byte in enumerate(whole) if byte]
+    used = list_used_offsets(whole)
     rng = random.Random(2)
     refused = 0
     for _ in range(count):
@@ -148,7 +162,7 @@ def test_snapshot_damaged_at_source_is_refused_or_harmless(
             refused += 1
         else:
             assert contents(follower)[1] == good
-    assert refused > count // 2
+    assert refused > 0.9 * count
     follower.close()
     leader.close()
 
