@@ -21,10 +21,12 @@ _WRITE_COUNTERS: Final = (
     "'Com_delete', 'Com_delete_multi', 'Com_replace', 'Com_replace_select', 'Com_load', 'Com_call_procedure')"
 )
 """MySQL and MariaDB show an ordinary user only how many statements of each kind the session has run."""
-_CHANGED_ROWS: Final = (
-    "SELECT 'rows', coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint "
-    "FROM pg_catalog.pg_stat_xact_user_tables"
-)
+_CHANGES: Final = """SELECT 'rows', coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint
+    FROM pg_catalog.pg_stat_xact_all_tables
+    UNION ALL SELECT 'locks', count(*) FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation
+    WHERE l.pid = pg_backend_pid() AND l.locktype = 'relation' AND c.relkind <> 'S'
+    AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')"""
+"""PostgreSQL's catalogs show schema changes. The locks show writes without counted rows, as in a foreign table."""
 
 
 def count_writes(dialect: Dialect) -> SqlProgram[int]:
@@ -34,7 +36,7 @@ def count_writes(dialect: Dialect) -> SqlProgram[int]:
 
 def read_counter(dialect: Dialect) -> SqlProgram[int]:
     """Return a server's count of the session's writes, which is comparable within one transaction."""
-    query = _CHANGED_ROWS if dialect.name == "postgresql" else _WRITE_COUNTERS
+    query = _CHANGES if dialect.name == "postgresql" else _WRITE_COUNTERS
     return sum(int(count) for _, count in (yield Statement(query, reads=True)).rows)
 
 

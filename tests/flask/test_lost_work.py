@@ -105,6 +105,43 @@ def test_view_without_key_or_step_commits_after_a_rollback(app: Flask, shop: Sho
     assert (post(app, "/order").status_code, shop.orders, paid()) == (200, ["charge-1"], ["charge-1"])
 
 
+@on_postgresql
+@pytest.mark.parametrize(
+    "write",
+    [
+        "TRUNCATE orders",
+        "CREATE SCHEMA tenant",
+        "SELECT lo_from_bytea(0, 'invoice')",
+        "SET LOCAL track_counts = off; INSERT INTO orders VALUES ('tea')",  # as uncounted as a foreign table's row
+    ],
+)
+def test_write_without_counted_rows_does_not_commit_without_the_key(app: Flask, write: str) -> None:
+    @app.post("/place")
+    @raft.atomic(**KEYED)
+    def place() -> str:
+        db.session.rollback()
+        for statement in write.split("; "):
+            db.session.execute(text(statement))
+        return ""
+
+    with pytest.raises(LocalProtocolError, match="discarded its key"):
+        post(app, "/place")
+
+
+@on_postgresql
+@pytest.mark.parametrize("read", ["SELECT nextval('numbers')", "SELECT * FROM orders FOR UPDATE"])
+def test_form_can_draw_a_number_and_lock_rows_after_a_rollback(app: Flask, shop: Shop, read: str) -> None:
+    shop.query("CREATE SEQUENCE numbers; INSERT INTO orders VALUES ('tea')")
+
+    @app.post("/form")
+    @raft.atomic(**KEYED)
+    def form() -> str:
+        db.session.rollback()
+        return str(db.session.scalar(text(read)))
+
+    assert post(app, "/form").text in ("1", "tea")
+
+
 def test_form_is_shown_again_after_a_rollback(app: Flask) -> None:
     @app.post("/form")
     @raft.atomic(**KEYED)

@@ -41,6 +41,19 @@ def test_write_on_enlisted_connection_is_refused(shop: Shop, provider: Provider,
     assert_refunded(shop, provider)
 
 
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+@pytest.mark.parametrize("write", ["TRUNCATE accounts", "CREATE SCHEMA tenant"])
+def test_write_that_changes_no_row_is_refused(shop: Shop, provider: Provider, write: str) -> None:
+    def buy(tx: Attempt) -> None:
+        connection = shop.spend(tx)
+        provider.hooks["charge"] = lambda: connection.execute(write)
+        tx.step(charge, "visa", 500)
+
+    with pytest.raises(LocalProtocolError, match=REFUSAL):
+        shop.client.run(buy, key="k")
+    assert_refunded(shop, provider)
+
+
 @DRIVERS
 def test_step_can_read_and_its_caller_can_write(shop: Shop, provider: Provider) -> None:
     def read(connection: Any) -> None:
