@@ -17,7 +17,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import State, TxId
 from tests.node.local_consensus import Log
-from tests.node.world import NO, READ_ONLY, Bank, Caller, Served, new_txid, serving
+from tests.node.world import NO, READ_ONLY, SILENCE, YES, Bank, Caller, Served, new_txid, serving
 from tests.support.until import async_until
 
 _HASTE = NodeBounds(
@@ -166,3 +166,25 @@ async def test_outcomes_and_locks_survive_erratic_participants(seed: int) -> Non
         for each in staying:
             each.cancel()
         await asyncio.gather(*staying, return_exceptions=True)
+
+
+async def test_read_only_vote_does_not_acknowledge_the_commit_of_a_duplicate() -> None:
+    async with serving(Log("n1", "n2"), bounds=_HASTE) as (n1, n2):
+        await Bank("a").join(n1, n2)
+        bank = await Bank("b", prepare=SILENCE, commit=RpcError("internal", "the store is down")).join(n1, n2)
+        txid = new_txid()
+        submit = ("submit", txid, {"a": "pay", "b": "pay"}, 5000, "decided", "0" * 16)
+        caller = await Caller.of(n1)
+        with_locks = caller.begin(*submit, ["x"])
+        await bank.hears("prepare", txid)
+        n1.consensus.held = True
+        bank.speak(READ_ONLY)
+        await async_until(lambda: n1.consensus.waiting)
+
+        bank.script["prepare"] = YES
+        await (await Caller.of(n2)).ask(*submit)
+        n1.consensus.held = False
+        n1.consensus.release()
+        await with_locks
+        await async_until(lambda: not n1.node.transactions.delivery.completion.pending_count)
+        assert "b" in n1.decision(txid).outstanding
