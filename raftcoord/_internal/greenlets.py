@@ -1,7 +1,8 @@
 """Support for gevent, which runs all threads as greenlets of one real thread.
 
-asyncio records the running event loop and task per real thread. So while one greenlet runs a loop, all others appear to
-be inside it: Django refuses their queries, and they cannot run a second loop or its tasks.
+Python records the running event loop, its task and its hooks for asynchronous generators per real thread. So while one
+greenlet runs a loop, all others appear to be inside it. Django refuses their queries, they cannot run a second loop or
+its tasks, and the end of one loop closes the generators of another.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ import sys
 import weakref
 from typing import Any
 
-type _Running = tuple[asyncio.AbstractEventLoop, asyncio.Task[Any] | None]
+type _Running = tuple[asyncio.AbstractEventLoop, asyncio.Task[Any] | None, tuple[Any, Any]]
 
 
 def current() -> Any:
@@ -27,7 +28,7 @@ def isolate_event_loops() -> None:
 
 @functools.cache
 def _trace_switches(hub: Any) -> None:
-    """Install a greenlet tracer that saves and restores the running loop and task when the hub switches greenlets.
+    """Install a greenlet tracer that saves and restores the running loop's state when the hub switches greenlets.
 
     Wrapping ``select`` is not enough: a loop also yields when it logs, takes a lock or starts a thread.
     """
@@ -40,12 +41,14 @@ def _trace_switches(hub: Any) -> None:
         if target is hub:  # other switches, such as SQLAlchemy's, stay inside the loop
             if (loop := asyncio._get_running_loop()) is not None:
                 task = asyncio.current_task(loop)
-                waiting[origin] = loop, task
+                waiting[origin] = loop, task, sys.get_asyncgen_hooks()
+                sys.set_asyncgen_hooks(None, None)
                 if task is not None:
                     asyncio._leave_task(loop, task)
                 asyncio._set_running_loop(None)
         elif target in waiting:
-            loop, task = waiting.pop(target)
+            loop, task, hooks = waiting.pop(target)
+            sys.set_asyncgen_hooks(*hooks)
             asyncio._set_running_loop(loop)
             if task is not None:
                 asyncio._enter_task(loop, task)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.paths import program_environment
 
-PROGRAM = """
+TASKS = """
 from gevent import monkey
 monkey.patch_all()
 import asyncio, threading
@@ -34,9 +34,51 @@ threading.Thread(target=run_other_loop, daemon=True).start()
 LoopThread("first").run(block())
 """
 
+GENERATORS = """
+from gevent import monkey
+monkey.patch_all()
+import asyncio, contextlib, threading
+from raftcoord._internal import loops
+from raftcoord._internal.loop_thread import LoopThread
 
-@pytest.mark.real_start
-def test_task_runs_while_the_task_of_another_loop_blocks() -> None:
-    command = [sys.executable, "-c", PROGRAM]
+started, connected = threading.Event(), threading.Event()
+
+@contextlib.asynccontextmanager
+async def connect():
+    try:
+        yield
+    finally:
+        print("closed")
+
+async def wait_until_connected():
+    started.set()
+    connected.wait()
+
+async def use_connection():
+    other = threading.Thread(target=lambda: loops.run(wait_until_connected()))
+    other.start()
+    started.wait()
+    async with connect():
+        connected.set()
+        other.join()
+        print("used")
+
+LoopThread("first").run(use_connection())
+"""
+
+pytestmark = pytest.mark.real_start
+
+
+def run_program(source: str) -> str:
+    command = [sys.executable, "-c", source]
     done = subprocess.run(command, env=program_environment(), capture_output=True, text=True, timeout=120)
-    assert (done.stdout, done.stderr) == ("both have run\n", "")
+    assert done.stderr == ""
+    return done.stdout
+
+
+def test_task_runs_while_the_task_of_another_loop_blocks() -> None:
+    assert run_program(TASKS) == "both have run\n"
+
+
+def test_end_of_a_loop_does_not_close_the_generator_of_another() -> None:
+    assert run_program(GENERATORS) == "used\nclosed\n"
