@@ -7,12 +7,15 @@ the enclosures that are open at its start, and is free of them once they have cl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 from weakref import ref
 
 from raftcoord._internal import portable
 from raftcoord.errors import LocalProtocolError
+
+current_response: Final[ContextVar[object]] = ContextVar("raftcoord_response", default=None)
+"""The web response that this context has begun to send, or None. See starlette_responses.py."""
 
 
 @dataclass(eq=False)
@@ -24,9 +27,14 @@ class Enclosure:
     allows_keys: bool = False
     is_open: bool = False
     may_outlast_response: bool = False
-    """Whether this is a ``with`` block in an asyncio task, as in a FastAPI dependency or an ASGI middleware."""
-    has_responded: bool = False
-    """Whether such a block is still open after the response. Background tasks may then start transactions."""
+    """Whether this is a ``with`` block, as in a FastAPI dependency or an ASGI middleware."""
+    response_at_start: object = field(default_factory=current_response.get)
+
+    @property
+    def has_responded(self) -> bool:
+        """Whether this context has begun a response inside such a block, and may therefore start transactions."""
+        response = current_response.get()
+        return self.may_outlast_response and response is not None and response is not self.response_at_start
 
     def enter(self) -> None:
         """Make this enclose the current context, until it is closed or garbage-collected."""
@@ -52,10 +60,14 @@ def refuse_if_nested(what: str, *, has_key: bool = False, own: Enclosure | None 
             )
 
 
-def note_response() -> None:
-    """Record that the current context has begun to send its request's response."""
-    for enclosure in _list_enclosures():
-        enclosure.has_responded = enclosure.may_outlast_response
+@contextmanager
+def responding(response: object) -> Iterator[None]:
+    """Mark the block as code that follows the start of ``response``."""
+    token = current_response.set(response)
+    try:
+        yield
+    finally:
+        _restore(token)
 
 
 @contextmanager
@@ -94,9 +106,9 @@ def separately() -> Iterator[None]:
         _restore(token)
 
 
-def _restore(token: Token[tuple[ref[Enclosure], ...]]) -> None:
+def _restore[T](token: Token[T]) -> None:
     with suppress(ValueError):  # the garbage collector closes a coroutine in any context
-        _enclosures.reset(token)
+        token.var.reset(token)
 
 
 def _leave_enclosures() -> None:

@@ -6,12 +6,12 @@ Annotations are not postponed in this file, because FastAPI must resolve local t
 import asyncio
 import importlib
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Annotated, Any
 
 import pytest
-from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request
+from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request, Response
 from fastapi.responses import StreamingResponse
 from sqlalchemy import create_engine, orm, select, text, update
 from sqlalchemy.exc import InvalidRequestError
@@ -230,13 +230,9 @@ async def test_background_task_can_use_factory_session(site: Site) -> None:
 async def test_transaction_after_the_response_does_not_roll_back_a_dependency(
     site: Site, block: str, place: str
 ) -> None:
-    async def open_account(session: AsyncSession) -> None:
-        session.add(Account(name="later", amount=1))
-
     async def run_in(here: str) -> None:
         if here == place:
-            async with sessions() as session:
-                await session.run(open_account)
+            await open_later_account(sessions)
 
     async def begin() -> AsyncIterator[Any]:
         async with sessions.begin() if block == "session" else client.transaction() as tx:
@@ -265,6 +261,109 @@ async def test_transaction_after_the_response_does_not_roll_back_a_dependency(
         assert await site.post() == 200
     assert commits == [True]
     assert site.shop.orders.sql("SELECT amount FROM accounts WHERE name = 'later'")[0][0] == 1
+
+
+async def open_later_account(sessions: Any) -> None:
+    async def open_account(session: AsyncSession) -> None:
+        session.add(Account(name="later", amount=1))
+
+    async with sessions() as session:
+        await session.run(open_account)
+
+
+def list_accounts(site: Site) -> list[str]:
+    return [name for (name,) in site.shop.orders.sql("SELECT name FROM accounts ORDER BY name")]
+
+
+@on_postgresql
+async def test_dependency_commits_if_its_first_task_follows_a_custom_response(site: Site) -> None:
+    async def begin() -> AsyncIterator[AsyncSession]:
+        async with sessions.begin() as session:
+            yield session
+
+    async def follow_up(session: AsyncSession) -> None:
+        await session.after_commit(confirm, 1)
+        await open_later_account(sessions)
+
+    async with site.shop.async_client() as client:
+        sessions = async_sessions_of(site.shop, client)
+        async with client.transaction():  # the class below is defined after the process's first block
+            pass
+
+        class EmptyResponse(Response):
+            async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+                await send({"type": "http.response.start", "status": 200})
+                await send({"type": "http.response.body"})
+                await self.background()
+
+        @site.app.post("/")
+        async def order(session: Annotated[Any, Depends(begin)], tasks: BackgroundTasks) -> Response:
+            session.add(Account(name="first", amount=1))
+            tasks.add_task(follow_up, session)
+            return EmptyResponse()
+
+        assert await site.post() == 200
+    assert list_accounts(site) == ["alice", "first", "later", "me"]
+
+
+@on_postgresql
+@pytest.mark.parametrize("holder", ["middleware", "caller"])
+async def test_response_does_not_allow_nesting_in_a_block_around_the_request(site: Site, holder: str) -> None:
+    async def hold_block(get_response: Callable[[], Awaitable[Any]]) -> Any:
+        async with client.transaction():
+            response = await get_response()
+            with pytest.raises(LocalProtocolError, match="inside another transaction"):
+                await open_later_account(sessions)
+        return response
+
+    async def middleware(request: Request, call_next: Any) -> Any:
+        return await hold_block(lambda: call_next(request))
+
+    site.app.post("/")(lambda: None)
+    async with site.shop.async_client() as client:
+        sessions = async_sessions_of(site.shop, client)
+        if holder == "middleware":
+            site.app.middleware("http")(middleware)
+        assert await (site.post() if holder == "middleware" else hold_block(site.post)) == 200
+    assert list_accounts(site) == ["alice", "me"]
+
+
+@on_postgresql
+@pytest.mark.parametrize("block", ["session", "client"])
+async def test_block_of_a_blocking_dependency_refuses_nesting_until_the_response(site: Site, block: str) -> None:
+    def begin() -> Iterator[Any]:
+        with site.sessions.begin() if block == "session" else site.shop.client.transaction() as tx:
+            yield tx
+
+    def schedule_and_open_account(tx: Any) -> None:
+        tx.after_commit(confirm, 1)
+        with site.sessions() as session:
+            session.run(lambda session: session.add(Account(name="later", amount=1)))
+
+    @site.app.post("/")
+    def order(tx: Annotated[Any, Depends(begin)], tasks: BackgroundTasks) -> None:
+        with pytest.raises(LocalProtocolError, match="inside another transaction"):
+            schedule_and_open_account(tx)
+        tasks.add_task(schedule_and_open_account, tx)
+
+    assert await site.post() == 200
+    assert list_accounts(site) == ["alice", "later", "me"]
+
+
+@on_postgresql
+async def test_background_task_cannot_nest_its_own_transactions(site: Site) -> None:
+    async def nest() -> None:
+        async with client.transaction():
+            await open_later_account(sessions)
+
+    @site.app.post("/")
+    async def order(tasks: BackgroundTasks) -> None:
+        tasks.add_task(nest)
+
+    async with site.shop.async_client() as client:
+        sessions = async_sessions_of(site.shop, client)
+        with pytest.raises(LocalProtocolError, match="inside another transaction"):
+            await site.post()
 
 
 @on_postgresql

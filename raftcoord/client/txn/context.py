@@ -9,11 +9,10 @@ from raftcoord._internal import failure_points
 from raftcoord._internal.enclosures import Enclosure, refuse_if_nested, separately
 from raftcoord._internal.failure_points import Point
 from raftcoord._internal.starlette_responses import watch_responses
-from raftcoord._internal.user_code import current_task
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.joined.locks import JoinedLocks
 from raftcoord.client.txn.joined.service import JoinedCoordinator
-from raftcoord.client.txn.nesting import set_runner
+from raftcoord.client.txn.nesting import enclose_endpoint, set_runner
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
@@ -265,9 +264,8 @@ class TransactionBlock:
         self._enclosure.enter()
 
     def _classify_enclosure(self) -> None:
-        """Record whether the block can outlast a response. A session can be used in a task and in threads."""
-        is_in_task = self._enclosure.may_outlast_response or current_task() is not None
-        self._enclosure.may_outlast_response = is_in_task and self._request is None
+        """Record whether the block can outlast a response."""
+        self._enclosure.may_outlast_response = self._request is None
         if self._enclosure.may_outlast_response:
             watch_responses()
 
@@ -289,6 +287,7 @@ class TransactionBlock:
                 "this operation must run inside the block of its transaction, or the function passed to client.run"
             )
         self._operations.check()
+        enclose_endpoint(self)
 
     def _check_enlistment(self, connection: Any, branch: object) -> Branch:
         """Check that the connection can be enlisted, and return the validated branch name."""
@@ -297,4 +296,5 @@ class TransactionBlock:
                 "the transaction's block has not been entered; call tx.enlist() inside the block of `with "
                 "client.transaction() as tx`"
             )
+        enclose_endpoint(self)
         return self._coordinator.check_enlistment(connection, branch)

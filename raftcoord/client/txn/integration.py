@@ -90,6 +90,10 @@ class Integration(NamedTuple):
         """Treat a session's transaction as a block, because the application has begun it explicitly."""
         self.tx._enclose()
 
+    def set_response_at_start(self, response: object) -> None:
+        """Record ``current_response`` as of the start of the session's transaction, which precedes that of ``tx``."""
+        self.tx._enclosure.response_at_start = response
+
     def insert_key(self, *, may_connect: bool = False) -> None:
         """Insert the request's key now, if the home database is enlisted or raftcoord ``may_connect`` to it."""
         home = self.tx._home_branch()

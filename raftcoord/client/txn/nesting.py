@@ -38,6 +38,16 @@ def set_runner(block: _Block) -> None:
     block._enclosure.enter()
 
 
+def enclose_endpoint(block: _Block) -> None:
+    """Make ``block`` enclose a FastAPI endpoint that uses it, if a dependency has opened it in another thread.
+
+    AnyIO runs each call in a copy of the context. In another pool, the enclosure would affect the thread's next job.
+    """
+    is_in_anyio = type(threading.current_thread()).__module__.startswith("anyio.")
+    if is_in_anyio and not any(each is block for each, _ in _list_open_blocks()):
+        block._enclosure.enter()
+
+
 def get_open_txid() -> str | None:
     """Return the txid of the newest open block that the current task or thread runs, for a lock request.
 
