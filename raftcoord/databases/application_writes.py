@@ -25,8 +25,12 @@ _CHANGES: Final = """SELECT 'rows', coalesce(sum(n_tup_ins + n_tup_upd + n_tup_d
     FROM pg_catalog.pg_stat_xact_all_tables
     UNION ALL SELECT 'locks', count(*) FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation
     WHERE l.pid = pg_backend_pid() AND l.locktype = 'relation' AND c.relkind <> 'S'
+    AND c.relnamespace <> 'pg_catalog'::regnamespace
     AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')"""
-"""PostgreSQL's catalogs show schema changes. The locks show writes without counted rows, as in a foreign table."""
+"""PostgreSQL's catalogs show schema changes. The locks show writes without counted rows, as in a foreign table.
+
+Locks on sequences and catalogs do not count, because drawing a number or reading a large object takes them.
+"""
 
 
 def count_writes(dialect: Dialect) -> SqlProgram[int]:

@@ -129,9 +129,11 @@ def test_write_without_counted_rows_does_not_commit_without_the_key(app: Flask, 
 
 
 @on_postgresql
-@pytest.mark.parametrize("read", ["SELECT nextval('numbers')", "SELECT * FROM orders FOR UPDATE"])
-def test_form_can_draw_a_number_and_lock_rows_after_a_rollback(app: Flask, shop: Shop, read: str) -> None:
-    shop.query("CREATE SEQUENCE numbers; INSERT INTO orders VALUES ('tea')")
+@pytest.mark.parametrize(
+    "read", ["SELECT nextval('numbers')", "SELECT 1 FROM orders FOR UPDATE", "SELECT length(lo_get(7))"]
+)
+def test_form_can_read_with_locks_after_a_rollback(app: Flask, shop: Shop, read: str) -> None:
+    shop.query("CREATE SEQUENCE numbers; INSERT INTO orders VALUES ('tea'); SELECT lo_from_bytea(7, 'x')")
 
     @app.post("/form")
     @raft.atomic(**KEYED)
@@ -139,7 +141,7 @@ def test_form_can_draw_a_number_and_lock_rows_after_a_rollback(app: Flask, shop:
         db.session.rollback()
         return str(db.session.scalar(text(read)))
 
-    assert post(app, "/form").text in ("1", "tea")
+    assert post(app, "/form").text == "1"
 
 
 def test_form_is_shown_again_after_a_rollback(app: Flask) -> None:
