@@ -7,15 +7,15 @@ the enclosures that are open at its start, and is free of them once they have cl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 from weakref import ref
 
 from raftcoord._internal import portable
 from raftcoord.errors import LocalProtocolError
 
-current_response: Final[ContextVar[object]] = ContextVar("raftcoord_response", default=None)
-"""The web response that this context has begun to send, or None. See starlette_responses.py."""
+if TYPE_CHECKING:
+    from raftcoord._internal.starlette_responses import ResponseWatch
 
 
 @dataclass(eq=False)
@@ -26,15 +26,12 @@ class Enclosure:
     remedy: str = "Do this work in the outer transaction, for example with tx.call, or after it"
     allows_keys: bool = False
     is_open: bool = False
-    may_outlast_response: bool = False
-    """Whether this is a ``with`` block, as in a FastAPI dependency or an ASGI middleware."""
-    response_at_start: object = field(default_factory=current_response.get)
+    response_watch: ResponseWatch | None = None
+    """Set for a ``with`` block, which can stay open after a web response. Transactions may then start inside it."""
 
     @property
     def has_responded(self) -> bool:
-        """Whether this context has begun a response inside such a block, and may therefore start transactions."""
-        response = current_response.get()
-        return self.may_outlast_response and response is not None and response is not self.response_at_start
+        return self.response_watch is not None and self.response_watch.has_responded
 
     def enter(self) -> None:
         """Make this enclose the current context, until it is closed or garbage-collected."""
@@ -58,16 +55,6 @@ def refuse_if_nested(what: str, *, has_key: bool = False, own: Enclosure | None 
                 f"{what} cannot start inside {enclosure.description}. Nothing was done. {enclosure.remedy}. If you "
                 "want an independent transaction, start it inside `with raftcoord.separately():`"
             )
-
-
-@contextmanager
-def responding(response: object) -> Iterator[None]:
-    """Mark the block as code that follows the start of ``response``."""
-    token = current_response.set(response)
-    try:
-        yield
-    finally:
-        _restore(token)
 
 
 @contextmanager
@@ -106,9 +93,9 @@ def separately() -> Iterator[None]:
         _restore(token)
 
 
-def _restore[T](token: Token[T]) -> None:
+def _restore(token: Token[tuple[ref[Enclosure], ...]]) -> None:
     with suppress(ValueError):  # the garbage collector closes a coroutine in any context
-        token.var.reset(token)
+        _enclosures.reset(token)
 
 
 def _leave_enclosures() -> None:

@@ -351,6 +351,56 @@ async def test_block_of_a_blocking_dependency_refuses_nesting_until_the_response
 
 
 @on_postgresql
+async def test_task_that_feeds_a_stream_can_start_a_transaction(site: Site) -> None:
+    """FastAPI runs an endpoint with server-sent events in such a task."""
+    has_responded = asyncio.Event()
+
+    async def begin() -> AsyncIterator[AsyncSession]:
+        async with sessions.begin() as session:
+            yield session
+
+    async def feed(session: AsyncSession) -> None:
+        await has_responded.wait()
+        await session.after_commit(confirm, 1)
+        await open_later_account(sessions)
+
+    async def stream(feeder: asyncio.Task[None]) -> AsyncIterator[str]:
+        yield "ordered"
+        has_responded.set()
+        await feeder
+
+    @site.app.post("/")
+    async def order(session: Annotated[Any, Depends(begin)]) -> StreamingResponse:
+        session.add(Account(name="first", amount=1))
+        return StreamingResponse(stream(asyncio.create_task(feed(session))))
+
+    async with site.shop.async_client() as client:
+        sessions = async_sessions_of(site.shop, client)
+        assert await site.post() == 200
+    assert list_accounts(site) == ["alice", "first", "later", "me"]
+
+
+@on_postgresql
+async def test_asgi_middleware_can_start_a_transaction_after_the_response(site: Site) -> None:
+    def middleware(app: Any) -> Any:
+        async def call(scope: Any, receive: Any, send: Any) -> None:
+            async with client.transaction():
+                await app(scope, receive, send)
+                await open_later_account(sessions)
+
+        return call
+
+    mounted = FastAPI()
+    mounted.post("/")(lambda: None)
+    site.app.mount("/", mounted)
+    site.app.add_middleware(middleware)
+    async with site.shop.async_client() as client:
+        sessions = async_sessions_of(site.shop, client)
+        assert await site.post() == 200
+    assert list_accounts(site) == ["alice", "later", "me"]
+
+
+@on_postgresql
 async def test_background_task_cannot_nest_its_own_transactions(site: Site) -> None:
     async def nest() -> None:
         async with client.transaction():

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftcoord._internal import failure_points
 from raftcoord._internal.enclosures import Enclosure, refuse_if_nested, separately
 from raftcoord._internal.failure_points import Point
-from raftcoord._internal.starlette_responses import watch_responses
+from raftcoord._internal.starlette_responses import ResponseWatch
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.joined.locks import JoinedLocks
 from raftcoord.client.txn.joined.service import JoinedCoordinator
@@ -59,7 +59,7 @@ class TransactionBlock:
             coordinator.enforce_timeout()
             self._home_branch()
         self._entered = False
-        self._enclosure = Enclosure()
+        self._enclosure = Enclosure(response_watch=ResponseWatch() if request is None else None)
         self._is_implicit = False
         """Whether a session has begun this transaction for its own statements. It then behaves like a plain one."""
 
@@ -260,19 +260,11 @@ class TransactionBlock:
     def _enclose(self) -> None:
         """Refuse other transactions in the current context until this one ends."""
         self._enclosure.is_open = True
-        self._classify_enclosure()
         self._enclosure.enter()
-
-    def _classify_enclosure(self) -> None:
-        """Record whether the block can outlast a response."""
-        self._enclosure.may_outlast_response = self._request is None
-        if self._enclosure.may_outlast_response:
-            watch_responses()
 
     def _set_as_current(self) -> None:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
         self._enclosure.is_open = not self._is_implicit
-        self._classify_enclosure()
         set_runner(self)
         if self._request is not None and self._request.join is not None:
             self._joined_locks = JoinedLocks(self._lock_txid, self._request.join.ticket.left_ms / 1000)

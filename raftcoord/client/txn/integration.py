@@ -12,6 +12,7 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.commit import wait_for_databases
 
 if TYPE_CHECKING:
+    from raftcoord._internal.starlette_responses import ResponseWatch
     from raftcoord.client.txn.context import TransactionBlock
     from raftcoord.client.txn.joined.calls import ServiceCall
     from raftcoord.client.txn.joined.hooks import Hook
@@ -84,15 +85,16 @@ class Integration(NamedTuple):
         self.tx._request = request
         self.tx._home = self.tx._coordinator.home = None
         self.tx._is_implicit = False
+        self.set_response_watch(None)
         self.tx._enclose()
 
     def refuse_inner_transactions(self) -> None:
         """Treat a session's transaction as a block, because the application has begun it explicitly."""
         self.tx._enclose()
 
-    def set_response_at_start(self, response: object) -> None:
-        """Record ``current_response`` as of the start of the session's transaction, which precedes that of ``tx``."""
-        self.tx._enclosure.response_at_start = response
+    def set_response_watch(self, watch: ResponseWatch | None) -> None:
+        """Use the watch of the session's transaction, because a response may have begun between that and ``tx``."""
+        self.tx._enclosure.response_watch = watch
 
     def insert_key(self, *, may_connect: bool = False) -> None:
         """Insert the request's key now, if the home database is enlisted or raftcoord ``may_connect`` to it."""
