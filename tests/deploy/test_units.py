@@ -38,7 +38,7 @@ def start(site: Site, name: str, users: dict[str, int], application: Mount) -> S
     environment = dict(line.split("=", 1) for line in lines)
     for variable in unit_settings(unit, "UnsetEnvironment"):
         environment.pop(variable, None)
-    mounts = [application, Mount(root / "etc/raftcoord", "/etc/raftcoord"), Mount(root / "srv", "/srv")]
+    mounts = [application, *(Mount(root / each, f"/{each}") for each in ("etc/raftcoord", "srv/raftcoord"))]
     for path in unit_settings(unit, "ReadWritePaths"):
         mounts.append(Mount(root / path.lstrip("-/"), path.lstrip("-"), is_read_only=False))
     for state in unit_settings(unit, "StateDirectory"):
