@@ -24,6 +24,7 @@ _ABORTED: Final = "an outermost `with` block that must roll back raises Aborted,
 _CLOSED: Final = "a connection cannot be closed inside a block, because a pool would pass on its open branch"
 _OTHER_ALIAS: Final = "a nested block can use only the outer block's databases"
 _PRIVATE: Final = "the test uses Django's private list savepoint_ids, which does not hold raftcoord's savepoints"
+_TIMED: Final = "the test starts no transaction, and fails on a busy machine, because it allows only 0.1 s"
 
 
 class Suite(NamedTuple):
@@ -84,7 +85,11 @@ DATABASES = {"default": SERVER, "sqlite3": {**DATABASES["default"], "TEST": {"NA
 CACHES = {"default": CACHES["default"], "filebased": {**CACHES["filebased"], "LOCATION": "cache"}}
 """,
         150,
-        {"*.test_heterogeneous_atomics*": _OTHER_ALIAS, "*.test_raw_drop": _ABORTED},
+        {
+            "*.test_heterogeneous_atomics*": _OTHER_ALIAS,
+            "*.test_raw_drop": _ABORTED,
+            "*.test_get_last_invalidation": _TIMED,
+        },
         ("django-debug-toolbar", "beautifulsoup4", "soupsieve", "pytz"),
     ),
     "django-reversion": Suite(
