@@ -407,6 +407,20 @@ def hooks_are_dropped_by_rollback(run: Run) -> None:
 
 
 @program
+def arguments_of_hook_are_not_formatted(run: Run) -> None:
+    """The repr of a QuerySet or a model can run queries."""
+    formatted: list[bool] = []
+
+    class Argument:
+        def __repr__(self) -> str:
+            formatted.append(True)
+            return "argument"
+
+    run.block(lambda: [transaction.on_commit(partial(id, Argument()), robust=True), run.mark()])
+    run.see(formatted)
+
+
+@program
 def robust_hook(run: Run) -> None:
     with TestCase().assertLogs("django.db.backends.base", logging.ERROR) as logs:
         run.block(lambda: [transaction.on_commit(partial(throw), robust=True), run.mark(), hook(run, "runs")])
