@@ -266,6 +266,8 @@ async def json_window_and_plan(db: Db) -> Any:
 async def failed_statements(db: Db) -> Any:
     cursor = await db.execute(ITEMS)
     statements: list[tuple[Any, ...]] = [
+        ("",),  # these come first, because sqlite3 repeats the last error for a cached statement that is empty
+        ("-- only a comment",),
         ("SELEC 1",),
         ("SELECT * FROM missing",),
         ("SELECT 1; SELECT 2",),
@@ -275,8 +277,6 @@ async def failed_statements(db: Db) -> Any:
         (ADD_MANY, ("object", object())),
         (ADD_MANY, ("huge", 2**64)),
         ("INSERT INTO items (id) VALUES ('text')",),
-        ("",),
-        ("-- only a comment",),
         (None,),
     ]
     for arguments in statements:
