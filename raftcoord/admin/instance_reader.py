@@ -121,7 +121,9 @@ class InstanceReader:
         while self._can_ask(instance):
             if instance not in self._problems:
                 response = await self._ask(operation, self._name, *before, instance, *after)
-                self._instances = response.get("instances", 0)
+                if not isinstance(instances := response.get("instances"), int):
+                    raise UnreadableAnswer(response)
+                self._instances = instances
                 if "problem" in response:
                     self._problems[instance] = str(response["problem"])
                 elif instance < self._instances:

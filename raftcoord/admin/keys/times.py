@@ -13,6 +13,7 @@ from raftcoord.admin.keys.check import ATTEMPTS_MAX, KeyCheck, Track
 from raftcoord.admin.keys.evidence import KeyReader
 from raftcoord.admin.keys.judgement import Judgement, KeyState
 from raftcoord.api import operations
+from raftcoord.api.answers import UnreadableAnswer, is_time_ms
 from raftcoord.api.key_txids import SubmitKey, compute_key_digest, compute_txid_tail
 from raftcoord.client.synchronous import Client
 from raftcoord.types import TxId
@@ -83,7 +84,10 @@ class FileCheck:
                 (compute_key_digest(key).hex(), self._bound_ms[key] or 0, self._committed_ms.get(key, 0))
                 for key in part
             ]
-            times_ms = self._client.ask(operations.REBIND_KEYS, checked)["times_ms"]
+            response = self._client.ask(operations.REBIND_KEYS, checked)
+            times_ms = response.get("times_ms")
+            if not isinstance(times_ms, list) or len(times_ms) != len(part) or not all(map(is_time_ms, times_ms)):
+                raise UnreadableAnswer(response)
             for key, created_ms in zip(part, times_ms, strict=True):
                 if key not in self._committed_ms:
                     self.next_times_ms[key] = created_ms
