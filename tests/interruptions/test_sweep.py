@@ -45,6 +45,12 @@ def test_points_where_a_session_ends_its_transaction(banks: list[Bank]) -> None:
     sweep(banks, "--kinds", "1", "--match", r"Atomic\.(finish|forget|roll_back)", "--shops", "joined")
 
 
+@pytest.mark.slow("it waits for the undos of interrupted orders")
+@pytest.mark.parametrize("banks", ["postgresql"], indirect=True)
+def test_points_where_a_block_begins_to_refuse_others(banks: list[Bank]) -> None:
+    sweep(banks, "--kinds", "1", "--match", "_set_as_current|set_runner", "--shops", "session")
+
+
 @pytest.mark.nightly
 @each_part
 @pytest.mark.parametrize("banks", ["postgresql+mariadb"], indirect=True)

@@ -264,10 +264,11 @@ class TransactionBlock:
 
     def _set_as_current(self) -> None:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
-        self._enclosure.is_open = not self._is_implicit
         set_runner(self)
         if self._request is not None and self._request.join is not None:
             self._joined_locks = JoinedLocks(self._lock_txid, self._request.join.ticket.left_ms / 1000)
+        # This comes last, because nothing closes the enclosure if a signal handler raises before the block has begun.
+        self._enclosure.is_open = not self._is_implicit
 
     def _unset_as_current(self) -> None:
         self._enclosure.is_open = False
