@@ -2,7 +2,8 @@
 
 CPython runs a signal handler when a function starts, when a C function returns, and when a loop repeats. The first two
 are points if they are in raftcoord, or in a context manager or lock of the standard library that it uses. So is the
-start of any function that raftcoord calls. A cancellation can arrive wherever the task is suspended.
+start of any function that raftcoord calls. No handler runs between ``__enter__`` and the body of a ``with`` statement.
+A cancellation can arrive wherever the task is suspended.
 
 A point is named by its place and its callers, so the name does not depend on timing. If a run takes another path, it
 is not interrupted.
@@ -13,6 +14,7 @@ import concurrent.futures
 import contextlib
 import dis
 import functools
+import itertools
 import sys
 import threading
 import types
@@ -50,7 +52,16 @@ def _find_start(code: types.CodeType) -> int:
     return next(each.offset for each in dis.get_instructions(code) if each.opname == "RESUME")
 
 
+@functools.cache
+def _find_enter_calls(code: types.CodeType) -> set[int]:
+    """Return the offsets at which ``with`` statements call ``__enter__``."""
+    pairs = itertools.pairwise(dis.get_instructions(code))
+    return {call.offset for load, call in pairs if (load.opname, load.argrepr) == ("LOAD_SPECIAL", "__enter__")}
+
+
 def _find_point(frame: Any, event: str) -> Point | None:
+    if event == "c_return" and frame.f_lasti in _find_enter_calls(frame.f_code):
+        return None
     if event != "c_return" and (event != "call" or frame.f_lasti != _find_start(frame.f_code)):
         return None
     frames = [frame]
