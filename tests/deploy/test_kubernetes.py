@@ -341,7 +341,12 @@ def test_upgrade_from_the_previous_chart_keeps_values_volumes_and_backups(start:
     cluster, old = shop.cluster, unpack_previous_release(shop.site)
     cluster.releases = {f"registry.example.com/{name}": old for name in ("raftcoord:old", "shop:1.0.0")}
     chart = f"{old}/docs/deploy/chart --set image.tag=old,backup.keepDays=9,backup.store=false"
-    shop.run(*(each.replace("./chart", chart) for each in documented_commands("Kubernetes")))
+    create_secret, install, *deploy_shop = documented_commands("Kubernetes")
+    shop.run(create_secret, install.replace("./chart", chart).removesuffix(" --wait"))
+    shop.wait_until_running(*NODES)
+    shop.run("kubectl rollout status deploy/raftcoord-operator", "rc found")  # only the store's pod does that by itself
+    shop.wait_until_ready()
+    shop.run(*deploy_shop)
     shop.fill_stock()
     shop.back_up()
     before, backups = (shop.ledger(), shop.volumes()), shop.backups()
