@@ -70,7 +70,9 @@ def started(url: str, directory: Path, port: int) -> Iterator[subprocess.Popen[b
 
 @pytest.mark.nightly
 def test_serve_waits_for_database(server: DatabaseServer, tmp_path: Path) -> None:
-    url = server.url("" if server.database.name == "postgresql" else "mysql")
+    server.start()
+    url = server.create_database("seats")
+    server.kill()
 
     async def test() -> None:
         async with listening(FakeNode()) as (node,):
