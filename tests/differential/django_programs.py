@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 from unittest import mock
 
+import django
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError, IntegrityError, connection, connections, models, transaction
 from django.db.backends.signals import connection_created
@@ -422,8 +423,9 @@ def arguments_of_hook_are_not_formatted(run: Run) -> None:
 
 @program
 def robust_hook(run: Run) -> None:
+    failing = partial(throw) if django.VERSION >= (6, 1) else throw  # Django 5.2 cannot log a hook without a name
     with TestCase().assertLogs("django.db.backends.base", logging.ERROR) as logs:
-        run.block(lambda: [transaction.on_commit(partial(throw), robust=True), run.mark(), hook(run, "runs")])
+        run.block(lambda: [transaction.on_commit(failing, robust=True), run.mark(), hook(run, "runs")])
     run.see(["throw" in each.getMessage() for each in logs.records])
 
 
