@@ -8,14 +8,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 from weakref import ref
 
 from raftcoord._internal import portable
 from raftcoord.errors import LocalProtocolError
 
-if TYPE_CHECKING:
-    from raftcoord._internal.starlette_responses import ResponseWatch
+
+class _ResponseWatch(Protocol):
+    """The part of starlette_responses.ResponseWatch that is needed here. That module loads asyncio."""
+
+    @property
+    def has_responded(self) -> bool: ...
 
 
 @dataclass(eq=False)
@@ -26,7 +30,7 @@ class Enclosure:
     remedy: str = "Do this work in the outer transaction, for example with tx.call, or after it"
     allows_keys: bool = False
     is_open: bool = False
-    response_watch: ResponseWatch | None = None
+    response_watch: _ResponseWatch | None = None
     """Set for a ``with`` block, which can stay open after a web response. Transactions may then start inside it."""
 
     @property
