@@ -6,11 +6,12 @@ COMMIT and ROLLBACK must stay out of the statement cache. Installing it discards
 installed once for each connection.
 """
 
+import inspect
 import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Final, Literal, Self
+from typing import Final, Literal, Self, cast
 
 Authorizer = Callable[..., int]
 
@@ -34,6 +35,7 @@ class TransactionGuard:
 
 def install_guard(connection: sqlite3.Connection) -> TransactionGuard:
     """Install and return a guard. sqlite3 cannot read an authorizer, so it replaces one on an ORM's connection."""
+    connection = cast("sqlite3.Connection", inspect.unwrap(connection))  # OpenTelemetry's ``connect`` returns a proxy
     if isinstance(connection, Connection):
         guard = connection.raftcoord_guard = TransactionGuard(connection.raftcoord_authorizer)
     else:
