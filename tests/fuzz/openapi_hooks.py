@@ -71,4 +71,8 @@ def before_call(context: Any, case: Any, kwargs: Any) -> None:
     _bounded(case.operation.path, case.body)
     if case.operation.path in ("/v1/finish", "/v1/take_back") and is_valid:
         case.body["participants"] = []  # none is connected, and the correct 503 would count as a failure
+    if case.operation.path == "/v1/search" and is_valid:
+        for given in (case.body, case.query):
+            if isinstance(given, dict) and given.get("state") == "waiting":
+                given.pop("before", None)  # that state has only one page
     _bounded(case.operation.path, case.query)
