@@ -78,6 +78,28 @@ def test_server_driver_refuses_to_end_the_transaction(database: Database, ending
     check_refusal(database, SQLITE_ENDINGS[ending])
 
 
+@on(MARIADB[0], "mysql/pymysql/url")
+def test_begin_is_refused_because_it_would_commit(database: Database) -> None:
+    check_refusal(database, lambda db: db.begin())
+
+
+@on(*MARIADB, "mysql/pymysql/url")
+def test_write_after_start_transaction_is_stored_with_the_committed_branch(database: Database) -> None:
+    """START TRANSACTION commits the branch's row, so confirm is not called again."""
+
+    def confirm(connection: Any) -> None:
+        run(connection, "START TRANSACTION")
+        write(connection)
+        connection.commit()
+
+    with create(database, confirm=confirm) as shop:
+        prepare = new_prepare()
+        assert send(shop, prepare) == Vote.yes()
+        assert "COMMIT was refused" in str(send(shop, Commit(prepare.txid)))
+        assert send(shop, Commit(prepare.txid)) is None
+    assert count_sales(database) == 1
+
+
 @on(*POSTGRESQL[:2])
 def test_with_connection_is_refused_in_postgresql(database: Database) -> None:
     def use_block(connection: Any) -> None:
