@@ -4,6 +4,7 @@ Each public function is a context manager. ``on_error`` receives the driver's ex
 ``on_start`` is called before a statement is sent.
 """
 
+import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
@@ -84,8 +85,7 @@ def make_cursor_class(base: type, on_error: OnError, on_start: OnStart, *, is_na
 
 def watch_cursors(connection: Any, on_error: OnError, on_start: OnStart) -> AbstractContextManager[None]:
     """Watch the cursors that the block opens, for a driver that reads its responses in C."""
-    while hasattr(connection, "__wrapped__"):  # a tracing proxy shares its attributes with the connection
-        connection = connection.__wrapped__
+    connection = inspect.unwrap(connection)  # a tracing proxy shares its attributes with the connection
     open_cursor = connection.cursor
 
     @cache
