@@ -9,7 +9,7 @@ import pytest
 
 import raftcoord
 from raftcoord import Aborted, Declined, InDoubt, TxId
-from raftcoord.databases.programs import SqlError
+from raftcoord.databases.protocols import SqlError
 from raftcoord.errors import AbortCause, DecisionLost, NotKnown, ParticipantUnavailable, RaftcoordError, TxidUsed
 from raftcoord.rpc.codes import RpcError
 

@@ -1,4 +1,4 @@
-"""Stored arguments and results as JSON values. No class is imported or instantiated; see values/snapshots.py."""
+"""Stored arguments and results as JSON values. No class is imported or instantiated; see values/typed.py."""
 
 import json
 import math

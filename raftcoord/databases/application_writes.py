@@ -6,7 +6,7 @@
 from typing import Final
 
 from raftcoord.databases.dialect import Dialect
-from raftcoord.databases.programs import SqlProgram, Statement
+from raftcoord.databases.protocols import SqlProgram, Statement
 
 # In PostgreSQL, a statement that can write keeps a lock on its table. Reading a foreign table may write too.
 _QUERIES: Final = {

@@ -20,7 +20,7 @@ from typing import Final
 from raftcoord import limits
 from raftcoord.databases import schema
 from raftcoord.databases.database import Database
-from raftcoord.databases.programs import CannotPrepare, Result, SqlError, SqlProgram, Statement
+from raftcoord.databases.protocols import CannotPrepare, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import SqlError, to_text
+from raftcoord.databases.protocols import SqlError, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import validate_cluster_id

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.databases.database import Database
-from raftcoord.databases.programs import Occupied, Result, SqlError, Statement, run, to_text
+from raftcoord.databases.protocols import Occupied, Result, SqlError, Statement, run, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
 

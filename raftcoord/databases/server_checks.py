@@ -4,7 +4,7 @@ import abc
 from typing import Final, NamedTuple
 
 from raftcoord.databases.database import Checks
-from raftcoord.databases.programs import Finding, SqlProgram
+from raftcoord.databases.protocols import Finding, SqlProgram
 
 DEAD_SESSION_RISK: Final = (
     "if an application's host is lost, its sessions keep their locks until TCP times out, which can take two hours"

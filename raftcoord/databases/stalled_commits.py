@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftcoord._internal.env import monotonic
-from raftcoord.databases.programs import ConnectionLost, SqlError, to_text
+from raftcoord.databases.protocols import ConnectionLost, SqlError, to_text
 from raftcoord.databases.session import DriverSession, execute
 
 _POSTGRESQL_QUERY: Final = (

@@ -13,7 +13,7 @@ from django.db import connections
 from raftcoord import testing
 from raftcoord._internal import versions
 from raftcoord.django import conf, runtime
-from raftcoord.django.rehearsal import STUBS
+from raftcoord.django.test_case_transactions import STUBS
 from raftcoord.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.failures import _candidate_error_codes
-from raftcoord.databases.programs import (
+from raftcoord.databases.protocols import (
     NO_TABLE_CODES,
     UNFINISHED_RESULT_MESSAGE,
     ConnectionLost,

@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftcoord.databases.programs import to_text
+from raftcoord.databases.protocols import to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.messages import OutboxMessage, literal

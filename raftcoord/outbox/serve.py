@@ -9,7 +9,7 @@ from typing import Final
 
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import NO_TABLE_CODES, SqlError
+from raftcoord.databases.protocols import NO_TABLE_CODES, SqlError
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for

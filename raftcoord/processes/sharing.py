@@ -18,7 +18,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, local_ledgers
 from raftcoord.databases.local_ledgers import RENEW_MS
 from raftcoord.databases.owners import Owner, claim
-from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.protocols import ConnectionLost, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, RaftcoordError

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from raftcoord.databases import logins
 from raftcoord.databases.drivers import Connector
-from raftcoord.databases.programs import ConnectionLost, PrimaryTimeline, SqlError
+from raftcoord.databases.protocols import ConnectionLost, PrimaryTimeline, SqlError
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import RaftcoordError
 

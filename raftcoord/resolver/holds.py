@@ -17,7 +17,7 @@ that were listed at the time, and the next attempt waits until one of them has e
 import math
 
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import HoldingSessions
+from raftcoord.databases.protocols import HoldingSessions
 from raftcoord.limits import ResolverBounds
 
 

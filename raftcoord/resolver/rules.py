@@ -25,7 +25,7 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
-from raftcoord.databases.programs import BranchStatus
+from raftcoord.databases.protocols import BranchStatus
 from raftcoord.limits import ResolverBounds
 from raftcoord.types import State
 

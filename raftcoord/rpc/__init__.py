@@ -1,5 +1,1 @@
-"""Framed RPC over TCP.
-
-server.py accepts connections, and dial.py opens them. Both use connection.py, hello.py and codes.py. http_service.py is
-the HTTP client for participants and webhooks.
-"""
+"""Framed RPC over TCP: connections, their hellos and their limits. The operations are in api/."""

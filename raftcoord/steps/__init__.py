@@ -18,27 +18,27 @@ survives an abort or a crash. Its *claim* is inserted inside the transaction, so
 4. Clean-up copies the meaning of a committed claim into its intent, and only then deletes the claim. The checks in 2
    and 3 detect a claim that was deleted in the meantime.
 
-states.py has the states and transitions of these rows, and version_1.py handles rows with fewer columns.
+home/states.py has the states and transitions of these rows, and home/version_1.py handles rows with fewer columns.
 
-A restore can lose a claim. origin.py and restores.py detect that, and hold the step for an operator.
+A restore can lose a claim. home/origin.py and jobs/restores.py detect that, and hold the step for an operator.
 
 Clocks choose when an undo is tried. They never decide whether a step is undone.
 
 The path of a step (interfaces.py lists what it uses from the transaction):
 
-1. ``tx.step`` validates and serializes the arguments (calls.py, functions.py, values.py).
+1. ``tx.step`` validates and serializes the arguments (transaction/calls.py, functions/).
 2. If an earlier attempt of the request made the same call, its result is reused. If it made different calls, those are
-   undone first (order.py). These rules have no I/O, so Django's ``TestCase`` runs them too.
-3. The transaction claims the step, and another connection commits its intent (home_branch.py, jobs.py).
-4. The function runs, and its result is stored (calls.py).
-5. At the end of the request, steps that did not commit are undone (request.py, undo.py).
+   undone first (transaction/order.py). These rules have no I/O, so Django's ``TestCase`` runs them too.
+3. The transaction claims the step, and another connection commits its intent (transaction/home_branch.py).
+4. The function runs, and its result is stored.
+5. At the end of the request, steps that did not commit are undone (keys/request.py, jobs/undo.py).
 
-The path of a job:
+The path of a job, in jobs/:
 
-1. A commit wakes the worker, or the worker polls (wakeups.py, worker.py).
+1. A commit wakes the worker, or the worker polls (runner.py).
 2. The worker finds the due rows of each function, and leases tasks in batches (backlog.py, dispatcher.py).
 3. The scheduler divides the worker's threads among the functions that have due jobs (scheduler.py).
 4. A job from a copied database is held (restores.py). A task waits until its transaction has committed in the other
-   databases (siblings.py). An undo waits until it has claimed the step, and for the undos of later steps (undo.py).
-5. The worker calls the function, and records its result or failure (registry.py, tries.py).
+   databases (other_databases.py). An undo waits until it has claimed the step, and for the undos of later steps.
+5. The worker calls the function, and records its result or failure (tries.py).
 """

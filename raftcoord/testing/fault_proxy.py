@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.api.operations import BIND_KEY, DECIDE, SAGA, SUBMIT
-from raftcoord.databases.programs import CannotPrepare, ConnectionLost
+from raftcoord.databases.protocols import CannotPrepare, ConnectionLost
 from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import codes, frames
 from raftcoord.types import Verdict

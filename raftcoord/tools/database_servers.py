@@ -17,7 +17,7 @@ from pathlib import Path
 
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import ServerNotInstalled
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.protocols import Statement
 from raftcoord.processes.local_process import inspect_process, wait_until
 from raftcoord.processes.ports import find_free_ports
 

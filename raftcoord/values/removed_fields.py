@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from raftcoord.types import Payload
 from raftcoord.values.plain import is_model
-from raftcoord.values.snapshots import DoesNotFit, InstanceState, RemovedField, refuse_if_unrestorable
+from raftcoord.values.typed import DoesNotFit, InstanceState, RemovedField, refuse_if_unrestorable
 
 _EMPTY_COLLECTIONS: Final = (["dict"], ["frozenset"], ["list"], ["set"], ["tuple"])
 

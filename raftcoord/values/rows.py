@@ -1,7 +1,7 @@
 """Encodes and restores *rows*: a long list of instances of one class, whose fields have only scalar values.
 
-These functions give the same results as snapshots.py, but look at the class once instead of once per instance. Each
-returns None if the items are anything else, such as instances of a class that has changed. snapshots.py then handles
+These functions give the same results as typed.py, but look at the class once instead of once per instance. Each
+returns None if the items are anything else, such as instances of a class that has changed. typed.py then handles
 the items one at a time, and raises any error.
 """
 

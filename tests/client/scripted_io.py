@@ -14,7 +14,7 @@ from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BlockIO
 from raftcoord.client.txn.services import ClientServices
-from raftcoord.databases.programs import BranchStatus, CannotPrepare, Result, Statement
+from raftcoord.databases.protocols import BranchStatus, CannotPrepare, Result, Statement
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import RaftcoordError
 from raftcoord.telemetry.events import Observers

@@ -15,7 +15,7 @@ import pymysql
 
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import BranchStatus, SqlError, Statement
+from raftcoord.databases.protocols import BranchStatus, SqlError, Statement
 from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.tools.database_servers import DatabaseServer

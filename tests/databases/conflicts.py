@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.protocols import Statement
 from tests.support.until import until
 
 SPEND = "UPDATE accounts SET amount = amount - 1 WHERE name = 'alice'"

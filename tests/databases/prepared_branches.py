@@ -12,7 +12,7 @@ from raftcoord import TxId
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid, make
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import Occupied, SqlError
+from raftcoord.databases.protocols import Occupied, SqlError
 from raftcoord.databases.session import DriverSession
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.support.until import Stopwatch

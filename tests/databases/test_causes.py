@@ -11,7 +11,7 @@ import pytest
 from raftcoord import AbortCause, LocalProtocolError, TxId
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
-from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Occupied, SqlError, Statement
+from raftcoord.databases.protocols import CannotPrepare, ConnectionLost, Occupied, SqlError, Statement
 from raftcoord.databases.registry import get_database
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import Branch

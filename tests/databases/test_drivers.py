@@ -13,7 +13,7 @@ import pytest
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, TxId, Unavailable, databases
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
-from raftcoord.databases.programs import BranchStatus
+from raftcoord.databases.protocols import BranchStatus
 from raftcoord.databases.session import OverlappingSession
 from raftcoord.types import Branch
 from tests.databases.banks import CLUSTER, Bank, SqliteBank

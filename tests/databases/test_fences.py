@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.fences import advance_fence, ensure_table
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import CannotPrepare, Result, SqlError, SqlProgram, Statement
+from raftcoord.databases.protocols import CannotPrepare, Result, SqlError, SqlProgram, Statement
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, MariaDbBank
 from tests.databases.connections import ASYNC, ON_MYSQL, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers

@@ -17,7 +17,7 @@ from raftcoord import AsyncClient, Client, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import BranchStatus, Result, SqlProgram, Statement
+from raftcoord.databases.protocols import BranchStatus, Result, SqlProgram, Statement
 from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.drivers import SqliteSession

@@ -16,7 +16,7 @@ import pytest
 from raftcoord import AsyncClient, Client, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
-from raftcoord.databases.programs import BranchStatus
+from raftcoord.databases.protocols import BranchStatus
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables

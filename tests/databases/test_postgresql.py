@@ -16,7 +16,7 @@ from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.postgresql.drivers import _translate_error
 from raftcoord.databases.postgresql.server import find
-from raftcoord.databases.programs import (
+from raftcoord.databases.protocols import (
     BranchStatus,
     CannotPrepare,
     ConnectionLost,

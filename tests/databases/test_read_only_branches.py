@@ -10,7 +10,7 @@ import pytest
 from raftcoord import Client, LocalProtocolError, State, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import BranchEnded, CannotPrepare
+from raftcoord.databases.protocols import BranchEnded, CannotPrepare
 from raftcoord.databases.session import DriverSession
 from tests.databases.banks import CLUSTER, Bank, PostgreSqlBank, SqliteBank
 

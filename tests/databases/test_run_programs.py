@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftcoord.databases import programs as protocols
-from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Result, SqlError, SqlProgram, Statement
+from raftcoord.databases import protocols
+from raftcoord.databases.protocols import CannotPrepare, ConnectionLost, Result, SqlError, SqlProgram, Statement
 
 Execute = Callable[[Statement], Result]
 Run = Callable[[SqlProgram[Any], Execute], Any]

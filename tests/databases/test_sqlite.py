@@ -13,7 +13,7 @@ import pytest
 from raftcoord import Client, LocalProtocolError, TxId, Unavailable
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError
+from raftcoord.databases.protocols import BranchStatus, ConnectionLost, SqlError
 from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from raftcoord import LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import BranchEnded, BranchStatus, CannotPrepare, Result, SqlError, Statement
+from raftcoord.databases.protocols import BranchEnded, BranchStatus, CannotPrepare, Result, SqlError, Statement
 from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.dialect import Sqlite

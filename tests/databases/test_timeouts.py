@@ -19,7 +19,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, gid, timeouts
 from raftcoord.databases.mariadb import drivers as mariadb_drivers
 from raftcoord.databases.postgresql import drivers as postgresql_drivers
-from raftcoord.databases.programs import BranchStatus, ConnectionLost
+from raftcoord.databases.protocols import BranchStatus, ConnectionLost
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
 from tests.databases.connections import (
     ASYNC,

@@ -18,7 +18,7 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import BranchStatus, Statement
+from raftcoord.databases.protocols import BranchStatus, Statement
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.client.scripted_io import ScriptedIO
 from tests.databases.banks import CLUSTER, MariaDbBank, PostgreSqlBank, SqliteBank

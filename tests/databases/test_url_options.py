@@ -22,7 +22,7 @@ from raftcoord import ConfigError
 from raftcoord.admin.doctor import databases as doctor
 from raftcoord.admin.doctor.findings import Severity
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.programs import ConnectionLost, SqlError, Statement
+from raftcoord.databases.protocols import ConnectionLost, SqlError, Statement
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch

@@ -19,7 +19,7 @@ from xml.etree import ElementTree
 import sqlalchemy
 
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.protocols import Statement
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.support.paths import ROOT
 

@@ -10,7 +10,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import sessionmaker
 
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, TxId
-from raftcoord.databases.programs import BranchStatus
+from raftcoord.databases.protocols import BranchStatus
 from raftcoord.integrations.sqlalchemy import Session, attach
 from tests.databases.banks import SqliteBank
 from tests.integrations.recipes.model import User

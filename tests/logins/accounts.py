@@ -8,7 +8,7 @@ from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import LoginRefused, SqlError, Statement
+from raftcoord.databases.protocols import LoginRefused, SqlError, Statement
 from tests.support.until import until
 
 SECRET: Final = "Hunter2"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.programs import SqlError, Statement
+from raftcoord.databases.protocols import SqlError, Statement
 from raftcoord.outbox import put
 
 

@@ -18,7 +18,7 @@ from raftcoord import LocalProtocolError
 from raftcoord._internal.env import wall_ms
 from raftcoord.databases import registry
 from raftcoord.databases.database import Statements
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.protocols import Statement
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import NotDelivered, OutboxMessage, messages, pages, put, relay
 from raftcoord.outbox.inbox import ensure_inbox, is_new

@@ -17,7 +17,7 @@ import raftcoord.testing
 from raftcoord import LocalProtocolError
 from raftcoord.databases import registry
 from raftcoord.databases.database import Driver
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.protocols import Statement
 from raftcoord.django.sqlite import RecordedConnection
 from raftcoord.integrations import sqlalchemy as atomic_session
 from raftcoord.integrations.sqlalchemy import attach

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import SqlError, Statement
+from raftcoord.databases.protocols import SqlError, Statement
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from tests.support.paths import ROOT
 

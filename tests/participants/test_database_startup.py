@@ -14,7 +14,7 @@ import pytest
 
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import LoginRefused, Statement
+from raftcoord.databases.protocols import LoginRefused, Statement
 from raftcoord.errors import ConfigError, LocalProtocolError, StorageError
 from raftcoord.participants import serve as serving
 from raftcoord.participants.interface import Participant

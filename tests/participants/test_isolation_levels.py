@@ -11,7 +11,7 @@ import sqlalchemy as sa
 import raftcoord
 from raftcoord._internal.env import wall_ms
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import SqlError
+from raftcoord.databases.protocols import SqlError
 from raftcoord.databases.session import execute
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Prepare

@@ -9,7 +9,7 @@ import pytest
 from raftcoord import COMMIT, AbortCause, Aborted, AsyncClient, Client
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import NotReplicated
+from raftcoord.databases.protocols import NotReplicated
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import ASYNC, SYNC, add, connected, execute_sql

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftcoord import Attempt
-from raftcoord.databases.programs import ConnectionLost, SqlProgram
+from raftcoord.databases.protocols import ConnectionLost, SqlProgram
 from tests.steps.provider import Provider, charge, throw
 from tests.steps.shop import POSTGRESQL, Crash, Shop
 

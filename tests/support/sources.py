@@ -5,12 +5,18 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+from tests.support.paths import ROOT
+
 SIDE_EFFECTS = {
     *("asyncio", "concurrent", "ctypes", "fcntl", "io", "logging", "multiprocessing", "os", "pathlib", "queue"),
     *("random", "secrets", "select", "shutil", "signal", "socket", "sqlite3", "ssl", "subprocess", "sys"),
     *("tempfile", "threading", "time"),
 }
 """Standard modules that pure code must not import."""
+
+
+def list_product_files() -> list[Path]:
+    return sorted([*(ROOT / "raftcoord").rglob("*.py"), *(ROOT / "cli").rglob("*.py")])
 
 
 @cache

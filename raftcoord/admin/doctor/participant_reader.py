@@ -19,7 +19,7 @@ from raftcoord.admin.doctor.stores.interface import Owner, Store
 from raftcoord.admin.doctor.stores.sql import SqlStore
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import registry
-from raftcoord.databases.programs import BranchStatus, Finding
+from raftcoord.databases.protocols import BranchStatus, Finding
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import TxId, validate_name

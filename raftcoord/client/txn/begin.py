@@ -11,7 +11,7 @@ from raftcoord.client.txn.io import BlockIO
 from raftcoord.databases.dialect import BranchLimits, SessionTimeouts
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import MarkerTableState
-from raftcoord.databases.programs import (
+from raftcoord.databases.protocols import (
     NotSetUp,
     Occupied,
     Outdated,

@@ -7,7 +7,7 @@ from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.databases.fences import advance_fence, find_table_prefix, holds_fences
-from raftcoord.databases.programs import CannotPrepare
+from raftcoord.databases.protocols import CannotPrepare
 from raftcoord.errors import LockLost
 from raftcoord.types import TxId
 

@@ -10,7 +10,7 @@ and again at its end, raftcoord reads how much the transaction has written there
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.protocols import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession
 
 

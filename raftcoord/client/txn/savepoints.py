@@ -7,7 +7,7 @@ from weakref import WeakMethod
 from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
-from raftcoord.databases.programs import CannotPrepare, SqlProgram, Statement
+from raftcoord.databases.protocols import CannotPrepare, SqlProgram, Statement
 from raftcoord.errors import AbortCause
 
 _INTERRUPTED_ERROR: Final = CannotPrepare(

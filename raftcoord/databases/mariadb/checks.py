@@ -21,7 +21,7 @@ from raftcoord.databases.mariadb.durability import (
     list_lossy_settings,
     read_lossy_settings,
 )
-from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, to_text
+from raftcoord.databases.protocols import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, to_text
 from raftcoord.databases.server_checks import (
     DEAD_SESSION_RISK,
     LockHolder,

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from raftcoord.databases.durability import LossySetting
-from raftcoord.databases.programs import Finding, SqlProgram, Statement, to_text
+from raftcoord.databases.protocols import Finding, SqlProgram, Statement, to_text
 
 MAY_BE_LOSSY: Final = (
     "(@@global.innodb_flush_log_at_trx_commit NOT IN (1, 3) OR LOWER(@@global.innodb_flush_method) <=> 'nosync' "

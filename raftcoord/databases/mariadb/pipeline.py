@@ -9,7 +9,7 @@ import struct
 from collections.abc import Sequence
 from typing import Any, Final
 
-from raftcoord.databases.programs import Result
+from raftcoord.databases.protocols import Result
 
 PRIVATE_NAMES: Final = "_write_bytes _next_seq_id"
 COM_QUERY: Final = 3

@@ -12,7 +12,15 @@ from raftcoord.databases.postgresql.dialect import (
     RESTART_ORDER,
 )
 from raftcoord.databases.postgresql.durability import list_lossy_settings, read_lossy_settings
-from raftcoord.databases.programs import INIT_COMMAND, Finding, PrepareFinding, SqlError, SqlProgram, Statement, to_text
+from raftcoord.databases.protocols import (
+    INIT_COMMAND,
+    Finding,
+    PrepareFinding,
+    SqlError,
+    SqlProgram,
+    Statement,
+    to_text,
+)
 from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks, needs_lowering
 
 _USE_PRIMARY_ADVICE: Final = (

@@ -3,7 +3,7 @@
 from typing import Final
 
 from raftcoord.databases.durability import LossySetting
-from raftcoord.databases.programs import Finding, SqlProgram, Statement
+from raftcoord.databases.protocols import Finding, SqlProgram, Statement
 
 FAIL_IF_LOSSY: Final = (
     "SELECT pg_catalog.current_setting('raftcoord.server_can_lose_commits') "

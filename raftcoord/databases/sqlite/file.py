@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcoord._internal.sqlite_version import require_sqlite
 from raftcoord.databases.database import Checks
-from raftcoord.databases.programs import CannotPrepare, Finding, SqlProgram, Statement
+from raftcoord.databases.protocols import CannotPrepare, Finding, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import KEY_COLUMNS_MAX, describe_table, quote_name
 
 REPLACE_PATTERN: Final = re.compile(r"\bREPLACE\b(?!\s*\()", re.IGNORECASE)

@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftcoord.databases.programs import CannotPrepare, SqlProgram, Statement
+from raftcoord.databases.protocols import CannotPrepare, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import (
     ChangeSet,
     SqlTable,

@@ -16,7 +16,7 @@ from itertools import islice
 from types import MethodType
 from typing import Any, Final, Self
 
-from raftcoord.databases.programs import BranchEnded, CannotPrepare, to_text
+from raftcoord.databases.protocols import BranchEnded, CannotPrepare, to_text
 from raftcoord.databases.sqlite.counters import Counters, fetch_rows
 from raftcoord.databases.sqlite.file import REPLACE_PATTERN, VIRTUAL_TABLES_QUERY
 from raftcoord.errors import LocalProtocolError

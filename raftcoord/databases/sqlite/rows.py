@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 from msgpack import ExtType
 
-from raftcoord.databases.programs import CannotPrepare, SqlError, SqlProgram, Statement
+from raftcoord.databases.protocols import CannotPrepare, SqlError, SqlProgram, Statement
 
 REPLAY_FAILED: Final = "RAFTCOORD_REPLAY"
 """The SqlError code for prepared rows that cannot be replayed exactly. An operator must intervene."""

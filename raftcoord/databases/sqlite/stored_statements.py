@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftcoord.databases.programs import SqlError, SqlProgram, Statement
+from raftcoord.databases.protocols import SqlError, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
 
 _PREFIXES: Final = (b"\x93\xc2", b"\x93\xc3")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
-from raftcoord.databases.programs import NeverSent, Result, SqlProgram, Statement
+from raftcoord.databases.protocols import NeverSent, Result, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession
 from raftcoord.databases.sqlite import DATABASE
 from raftcoord.databases.sqlite.drivers import SqliteSession

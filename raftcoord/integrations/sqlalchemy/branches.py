@@ -16,7 +16,7 @@ from sqlalchemy.pool import ManagesConnection, PoolResetState
 
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql.drivers import forget_ended_transaction
-from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, Statement
+from raftcoord.databases.protocols import ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession, DriverSession, OverlappingSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy.internals import await_only, check_connection, forget_asyncpg_transaction

@@ -8,7 +8,7 @@ from sqlalchemy.orm.session import SessionTransaction
 
 from raftcoord.client.txn.integration import services_of
 from raftcoord.databases.failures import as_aborted, is_driver_error
-from raftcoord.databases.programs import SqlError
+from raftcoord.databases.protocols import SqlError
 from raftcoord.errors import Aborted
 from raftcoord.integrations.sqlalchemy import branches, internals
 from raftcoord.integrations.sqlalchemy.atomic import Atomic, Attached

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from raftcoord.config import Address, Config
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.protocols import Statement
 
 _PROBES: Final = 31
 

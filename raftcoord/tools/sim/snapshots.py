@@ -1,6 +1,6 @@
 """Snapshots over two databases: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.snapshots:settings``.
 
-See programs.py. At the same time, programs and transactions take locks, as in locks.py.
+See workloads/programs.py. At the same time, programs and transactions take locks, as in locks.py.
 """
 
 from dataclasses import replace

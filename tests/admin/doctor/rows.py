@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from raftcoord import testing
 from raftcoord.admin.doctor.findings import Row, Severity
-from raftcoord.databases.programs import Result, SqlError, SqlProgram
+from raftcoord.databases.protocols import Result, SqlError, SqlProgram
 from raftcoord_cli.main import main
 
 

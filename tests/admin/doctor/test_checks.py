@@ -20,7 +20,7 @@ from raftcoord.api.answers import DamagePage, DamageRow
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.databases import gid as gids
 from raftcoord.databases.mariadb import checks as mariadb
-from raftcoord.databases.programs import Finding, PreparedBranchInfo, SqlError
+from raftcoord.databases.protocols import Finding, PreparedBranchInfo, SqlError
 from raftcoord.databases.registry import get_database
 from raftcoord.databases.sqlite.file import has_wal_reset_bug
 from raftcoord.errors import ConfigError, Unavailable

@@ -11,7 +11,7 @@ import pytest
 from raftcoord.admin.doctor import connections, databases
 from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.programs import ConnectionLost
+from raftcoord.databases.protocols import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.processes.local_cluster import write_local_config

@@ -13,7 +13,7 @@ from raftcoord.admin.doctor import sessions
 from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.databases import drivers
 from raftcoord.databases.mariadb.checks import MariaDbChecks
-from raftcoord.databases.programs import SqlError
+from raftcoord.databases.protocols import SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.tools.database_servers import DatabaseServer

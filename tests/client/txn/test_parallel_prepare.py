@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.databases.programs import CannotPrepare, ConnectionLost
+from raftcoord.databases.protocols import CannotPrepare, ConnectionLost
 from raftcoord.errors import Aborted
 from raftcoord.types import Verdict
 from tests.client.scripted_io import Course, Step

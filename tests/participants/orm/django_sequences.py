@@ -24,7 +24,7 @@ from django.db import IntegrityError, close_old_connections, connection, connect
 from django.db.backends.signals import connection_created
 
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import SqlError
+from raftcoord.databases.protocols import SqlError
 from raftcoord.databases.session import execute
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.django import DjangoDatabase

@@ -18,10 +18,10 @@ from raftcoord.participants.steps import DatabaseStep, RemoteStep
 
 BRANCHES = ("committed", "aborted", "commits", "aborts")
 CLUSTER = "00c1a5be77f0d2e4"
-HAS_SNAPSHOTS = find_spec("raftcoord.participants.stored") is not None
+HAS_SNAPSHOTS = any(find_spec(f"raftcoord.participants.{name}") for name in ("stored", "payloads"))
 """Rows without snapshots store neither generated defaults nor typed results, so their branches use plain values."""
-HAS_RESULTS = find_spec("raftcoord.participants.clusters") is not None
-"""Without that module, only a saga step can return a result."""
+HAS_RESULTS = any(find_spec(f"raftcoord.participants.{name}") for name in ("clusters", "payloads"))
+"""Without those modules, only a saga step can return a result."""
 
 
 @dataclass

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftcoord.databases.database import ServerNotInstalled
-from raftcoord.databases.programs import Statement
+from raftcoord.databases.protocols import Statement
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.bench import databases as bench_databases
 from raftcoord.tools.bench.databases import Bank, Comparison, Throughput

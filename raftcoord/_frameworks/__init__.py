@@ -1,1 +1,0 @@
-"""Private code that django/, fastapi/ and integrations/ share. It imports no web framework."""
