@@ -35,14 +35,20 @@ DRILL_OVERHEAD_S: Final = 20.0
 INJECTED: Final = "planted or injected or test_broken_nodes"
 """Names of the tests that inject a bug, for pytest -k."""
 
-DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations", "tests/differential")
+DATABASES: Final = (
+    "tests/databases",
+    "tests/resolver",
+    "tests/outbox",
+    "tests/integrations",
+    "tests/judges/differential",
+)
 TRACED_DRIVERS: Final = ("sqlite3", "psycopg", "psycopg2", "pymysql", "mysqlclient", "mysql")
 
-SILENCE: Final = "tests/networks/silence"
-REPLICATED: Final = "tests/participants/replicated"
-STORE_EVENTS: Final = "tests/participants/store_events"
-STORIES: Final = "tests.steps.generated"
-SERVICE_STORIES: Final = "tests.services.generated"
+SILENCE: Final = "tests/judges/networks/silence"
+REPLICATED: Final = "tests/judges/participants/replicated"
+STORE_EVENTS: Final = "tests/judges/participants/store_events"
+STORIES: Final = "tests.judges.steps"
+SERVICE_STORIES: Final = "tests.judges.services"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
@@ -306,7 +312,9 @@ def databases(night: Night) -> None:
     night.tests("tests", "-m", "nightly", *chosen, PYTHONPATH=install_drivers(night))
     tracers = [f"opentelemetry-instrumentation-{name}" for name in TRACED_DRIVERS]
     traced = install_drivers(night, "opentelemetry-sdk", *tracers)  # separately, because they can break FastAPI
-    night.tests("tests", "-m", "nightly", "tests/participants/test_generated_programs.py", PYTHONPATH=traced)
+    night.tests(
+        "tests", "-m", "nightly", "tests/judges/participants/generated/test_generated_programs.py", PYTHONPATH=traced
+    )
     night.drill("databases-transfers", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-shop", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-crash-matrix")
@@ -319,8 +327,8 @@ def fuzzing(night: Night) -> None:
     """Every decoder and the HTTP port accept random input, or refuse it with the documented error."""
     times = 40 * min(1.0, night.minutes / MINUTES)
     much = {"RAFTCOORD_FUZZ": "nightly", "RAFTCOORD_FUZZ_TIMES": f"{times:g}"}
-    night.tests("tests with random input", "-m", "", "tests/fuzz", **much)
-    night.tests("tests with random input", "-m", "hypothesis", "--ignore=tests/fuzz", **much)
+    night.tests("tests with random input", "-m", "", "tests/judges/fuzz", **much)
+    night.tests("tests with random input", "-m", "hypothesis", "--ignore=tests/judges/fuzz", **much)
     night.check("runs of schemathesis", "scripts/openapi", "300")
 
 
@@ -341,13 +349,13 @@ def stores(night: Night) -> None:
     for concurrency in ("1", "8"):
         seed = random.SystemRandom().randrange(1 << 31)
         options = ("--orders", str(orders), "--concurrency", concurrency, "--seed", str(seed))
-        night.check("long runs", sys.executable, "-m", "tests.participants.store_events.long_run", *options)
+        night.check("long runs", sys.executable, "-m", "tests.judges.participants.store_events.long_run", *options)
 
 
 def tests(night: Night) -> None:
     """All other tests marked nightly pass, and Kubernetes accepts the manifests; coverage is measured."""
     silence(night)
-    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, REPLICATED, STORE_EVENTS, "tests/fuzz")]
+    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, REPLICATED, STORE_EVENTS, "tests/judges/fuzz")]
     night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--real-starts", *others)
     schemas = night.with_packages("kubernetes-validate")
     night.tests("tests", "tests/deploy", PYTHONPATH=schemas)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import testing
-from tests.participants.transfers import Bank, query
+from tests.participants.manual.transfers import Bank, query
 from tests.support.paths import program_environment
 from tests.support.until import until
 

@@ -1,4 +1,4 @@
-"""Isolation levels, errors at the commit, and unfinished results. tests/differential has the general test."""
+"""Isolation levels, errors at the commit, and unfinished results. tests/judges/differential has the general test."""
 
 import asyncio
 import pickle
@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from raftcoord.outbox.messages import ensure_tables
 from tests.databases.banks import Bank
 from tests.databases.connections import SERVERS, Made, async_drivers, connected, import_or_skip, sync_drivers
-from tests.differential.drivers import Db, Driver
+from tests.judges.differential.drivers import Db, Driver
 
 READ = "SELECT amount FROM accounts"
 OTHER_LEVEL = {"postgresql": "repeatable_read", "mariadb": "Read Committed"}

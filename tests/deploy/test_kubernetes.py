@@ -19,8 +19,8 @@ from tests.deploy.control_plane import SHARED
 from tests.deploy.files import CHART, DEPLOY, documented_commands, documented_task
 from tests.deploy.kubernetes import ASSIGNED_USER, BAD_TAG, MISSING_TAG, Kubernetes
 from tests.deploy.sandbox import Site, open_site
-from tests.releases.commits import PREVIOUS_RELEASE
-from tests.releases.sources import unpack
+from tests.judges.releases.commits import PREVIOUS_RELEASE
+from tests.judges.releases.sources import unpack
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 

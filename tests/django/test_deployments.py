@@ -18,8 +18,8 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.pooler import SESSIONS, Pooler
 from tests.django.example import entry
-from tests.releases.commits import PREVIOUS_RELEASE
-from tests.releases.sources import ROOT, unpack
+from tests.judges.releases.commits import PREVIOUS_RELEASE
+from tests.judges.releases.sources import ROOT, unpack
 from tests.support.keys import uuid_for
 from tests.support.until import until
 

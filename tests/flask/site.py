@@ -8,7 +8,7 @@ from flask_sqlalchemy import SQLAlchemy
 
 import raftcoord
 from raftcoord.flask import Raftcoord
-from tests.no_nodes.shop import charge, confirm
+from tests.client.no_nodes.shop import charge, confirm
 
 db: Any = SQLAlchemy()
 raft = Raftcoord(db)

@@ -18,8 +18,8 @@ from sqlalchemy import event, text
 import raftcoord
 from raftcoord import Client, ConfigError, Refused, job_context
 from raftcoord.flask import testing
+from tests.client.no_nodes.shop import Shop
 from tests.flask.site import Order, db, post, raft, record, schedule
-from tests.no_nodes.shop import Shop
 from tests.support.paths import program_environment
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until

@@ -13,9 +13,9 @@ import raftcoord
 from raftcoord import LocalProtocolError, testing
 from raftcoord.flask import runtime
 from raftcoord.integrations.sqlalchemy import after_commit
+from tests.client.no_nodes.shop import Shop, charge, confirm, provider
 from tests.flask.site import KEYED, Buyer, Order, db, post, raft
 from tests.flask.test_views import on_postgresql, on_sqlite, paid
-from tests.no_nodes.shop import Shop, charge, confirm, provider
 
 
 def catch_duplicate() -> None:

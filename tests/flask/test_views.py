@@ -15,9 +15,9 @@ from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from raftcoord import Aborted, LocalProtocolError, Refused
 from raftcoord.flask import form_key, testing
 from raftcoord.integrations.sqlalchemy import Session
+from tests.client.no_nodes.shop import Shop, charge, provider
 from tests.databases.banks import new_database
 from tests.flask.site import KEYED, Buyer, Order, buy, db, post, raft
-from tests.no_nodes.shop import Shop, charge, provider
 from tests.support.until import until
 
 on_postgresql = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)

@@ -18,7 +18,7 @@ from raftcoord.config import Config
 from raftcoord.integrations.alembic import include_name
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.conftest import other
-from tests.operations.test_removal import use_every_feature
+from tests.judges.operations.test_removal import use_every_feature
 from tests.steps.conftest import provider
 from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment

@@ -18,9 +18,9 @@ from sqlalchemy import text
 from raftcoord import ConnectionLost, InDoubt, Refused
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
 from raftcoord.integrations.zope import join
+from tests.client.txn.joined.orm import Services, services, started
 from tests.databases.conflicts import Rival
 from tests.databases.connections import ASYNC, SYNC, connected, execute_sql, import_or_skip, maybe_await
-from tests.services.orm import Services, services, started
 from tests.steps.engines import web_client
 
 __all__ = ["services", "started"]

@@ -17,7 +17,7 @@ from raftcoord import ConfigError
 from raftcoord._internal import versions
 from raftcoord.fastapi import internals as of_fastapi
 from raftcoord.integrations.sqlalchemy import internals as of_sqlalchemy
-from tests.differential.sqlalchemy_programs import Author
+from tests.judges.differential.sqlalchemy_programs import Author
 from tests.steps.engines import Account, web_client
 
 SQLALCHEMY = {

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from tests.releases.commits import PREVIOUS_RELEASE
-from tests.releases.sources import ROOT, unpack
+from tests.judges.releases.commits import PREVIOUS_RELEASE
+from tests.judges.releases.sources import ROOT, unpack
 
 pytestmark = pytest.mark.slow("it starts Django processes")
 

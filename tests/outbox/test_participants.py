@@ -14,7 +14,7 @@ import pytest
 from raftcoord import testing
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from tests.outbox.targets import Hook
-from tests.participants.transfers import query
+from tests.participants.manual.transfers import query
 from tests.support.pages import block
 from tests.support.paths import ROOT
 from tests.support.shell import PROGRAM

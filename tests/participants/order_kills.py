@@ -22,7 +22,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes.ports import find_free_ports
-from tests.participants.shop_service import EXAMPLES
+from tests.participants.http.shop_service import EXAMPLES
 from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
 from tests.support.until import until
 

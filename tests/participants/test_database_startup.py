@@ -21,7 +21,7 @@ from raftcoord.participants.interface import Participant
 from raftcoord.processes import daemon
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.participants import seat_participant
-from tests.participants.fake_node import FakeNode, listening
+from tests.participants.worker.fake_node import FakeNode, listening
 from tests.support.until import async_until, until
 
 CONFIG = "cluster: demo\ndata_dir: data\nnodes:\n  - {{name: n1, peer: 127.0.0.1:1, client: 127.0.0.1:{port}}}\n"

@@ -16,30 +16,37 @@ import pytest
 from tests.support.paths import ROOT
 
 PARTS: Final = ("quick", "rest")
-_PACKAGE_ALIASES: Final = ("cli", "internal", "no_nodes", "services")
-"""Folders that test a package of another name."""
 _LEFT_OUT_FOLDERS: Final = (
-    *("admin", "telemetry", "testing", "tls", "tools"),
-    *("django", "flask", "integrations", "no_nodes", "outbox", "participants/orm", "services", "steps"),
+    *("admin", "telemetry", "testing", "tls", "tools", "django", "flask", "integrations", "outbox", "steps"),
+    *("client/no_nodes", "client/txn/joined", "participants/django", "participants/sql/orm", "participants/sqlalchemy"),
 )
 _LEFT_OUT_SUBJECTS: Final = {
-    "cli": "bench lab lock outbox prepared running_payloads separate_hosts sim top unlock_copy without_nodes",
+    "_internal/files": "permissions",
+    "cli": "bench lab lock outbox separate_hosts sim without_nodes",
+    "cli/cluster": "top",
+    "cli/participant": "prepared running_payloads",
+    "cli/resource": "unlock_copy",
     "client": "batch_window docstrings locks",
     "client/transport": "cluster_identity preflight",
     "client/txn": "calls retry transaction_lifetime transaction_locks",
     "consensus": "identity membership membership_storms wire",
-    "databases": "interrupted open_files sqlite_rows stalled_commits timeouts transaction_locks transient_errors",
-    "internal": "permissions",
-    "node": (
-        "backlog client_mixes commit_pauses hostile_clients http_connection http_search http_stream "
-        "idle_costs large_payloads openapi voter_costs"
+    "databases": "interrupted open_files stalled_commits timeouts transaction_locks transient_errors",
+    "databases/sqlite": "sqlite_rows",
+    "node/http": "http_connection http_search http_stream openapi",
+    "node/participants": "backlog voter_costs",
+    "node/rpc": "client_mixes hostile_clients idle_costs",
+    "node/transactions": "commit_pauses large_payloads",
+    "participants": "conformance steps",
+    "participants/http": "check http_lost_data http_service stock_example",
+    "participants/interface": "clusters exception_texts reloaders",
+    "participants/managed": "deadlines repeated_requests",
+    "participants/manual": "everyday_tasks open_commits",
+    "participants/payloads": "changed_classes long_lists",
+    "participants/sql": (
+        "caught_conflicts committing_functions connection_check deferred_constraints groups instance_lock migrations"
     ),
-    "participants": (
-        "accounts_lock caught_conflicts changed_classes check clusters committing_functions conformance "
-        "connection_check deadlines deferred_constraints everyday_tasks exception_texts generated_programs "
-        "groups http_lost_data http_service instance_lock instances long_lists migrations open_commits "
-        "outages reloaders repeated_requests steps stock_example"
-    ),
+    "participants/sqlite": "accounts_lock",
+    "participants/worker": "instances outages",
     "resolver": "failover handoff lost_ledger pausing process standby workers",
     "rpc": "blocking connection_limits large_requests",
     "storage": "damage formats page_sums running_damage txid_times",
@@ -57,11 +64,11 @@ _SAMPLES: Final = (
     "tests/flask/test_extension.py",
     "tests/integrations/test_django.py",
     "tests/integrations/test_fastapi.py",
-    "tests/integrations/test_sqlalchemy_sqlite.py",
-    "tests/services/test_calls.py",
+    "tests/integrations/sqlalchemy/test_sqlalchemy_sqlite.py",
+    "tests/client/txn/joined/test_calls.py",
     "tests/steps/test_fastapi.py",
-    "tests/steps/test_keys.py",
-    "tests/steps/test_undo.py",
+    "tests/steps/keys/test_keys.py",
+    "tests/steps/jobs/test_undo.py",
 )
 """The exceptions to ``_LEFT_OUT``: the README's keys, and a few tests of each framework and feature."""
 _QUICK_MARKER: Final = 'mark.part("quick")'
@@ -98,7 +105,7 @@ def _is_package_folder(folder: Path, config: pytest.Config) -> bool:
     if tests not in folder.parents:
         return True
     name = folder.relative_to(tests).parts[0]
-    return name in _PACKAGE_ALIASES or (ROOT / "raftcoord" / name / "__init__.py").exists()
+    return name == "cli" or (ROOT / "raftcoord" / name / "__init__.py").exists()
 
 
 def get_part(config: pytest.Config) -> str | None:

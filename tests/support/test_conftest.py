@@ -81,7 +81,7 @@ def test_summary_reports_upgrade_tests_without_commits(
     pytester.makepyfile(
         f"""
         import pytest
-        from tests.releases.sources import unpack
+        from tests.judges.releases.sources import unpack
         from tests.support import parts
 
         @pytest.mark.parametrize("digit", "12")

@@ -17,9 +17,9 @@ from raftcoord.errors import ConfigError
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import TxId
-from tests.participants.fake_node import FakeNode, listening, serving
-from tests.participants.processes import cluster_yaml
+from tests.participants.sqlite.processes import cluster_yaml
 from tests.participants.toy_participants import Toy
+from tests.participants.worker.fake_node import FakeNode, listening, serving
 from tests.support.until import async_until
 
 pytest.importorskip("prometheus_client")

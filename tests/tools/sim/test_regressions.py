@@ -11,12 +11,12 @@ pytestmark = pytest.mark.nightly
 
 FOUND = {
     120: "tests/consensus/test_append_rejections.py::test_rejection_never_advances_next_index",
-    2000008: "a clock's offset outlives its measurement (tests/tools/sim/missed_bugs.py)",
+    2000008: "a clock's offset outlives its measurement (tests/tools/sim/checks/missed_bugs.py)",
     4000015: "the same",
     2120000814: "an alarm of the simulator's own, when a clock was set twice in one moment",
     3500000634: "the same, where the log is shorter than what a follower gets with a heartbeat",
     3700000079: "the same: a program went on inside a database that answered it after a pause, and died with that",
-    4300000014: "tests/node/test_service.py::test_proposal_forgotten_before_its_reply_is_in_doubt",
+    4300000014: "tests/node/rpc/test_service.py::test_proposal_forgotten_before_its_reply_is_in_doubt",
     4300003511: "an alarm of the simulator's own: a disk that was to fail did so after the last fault",
     4300009537: "the same: a copy of the ledger was cut off after the last fault",
     1305889685: "the same: a leader resigned for a node that had been asked to vote in a later term",

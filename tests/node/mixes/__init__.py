@@ -1,6 +1,0 @@
-"""Generated mixes of clients, which run against a node's real limits and a participant's real queue.
-
-    python -m tests.node.mixes --count 300
-
-``generator`` draws a mix from a seed, ``world`` runs it in simulated time, and ``rules`` judges the result.
-"""

@@ -1,0 +1,182 @@
+"""Which errors of a participant's COMMIT are no votes."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord._internal.env import wall_ms
+from raftcoord.databases import drivers
+from raftcoord.databases.database import Database
+from raftcoord.databases.session import execute
+from raftcoord.errors import AbortCause, StorageError
+from raftcoord.participants.interface import Abort, Commit, Prepare
+from raftcoord.types import TxId, Vote, VoteKind
+from tests.databases.banks import PostgreSqlBank
+from tests.participants.sql.holds import Holds, HoldStep
+
+POSTGRESQL = pytest.mark.parametrize("url", ["psycopg"], indirect=True)
+
+
+@pytest.fixture(params=["sqlite3", "psycopg", "psycopg2", "pg8000"])
+def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    def choose_driver(database: Database) -> Any:
+        return next(each for each in database.drivers if each.name == request.param)
+
+    pytest.importorskip(request.param)
+    if request.param == "sqlite3":
+        yield f"sqlite:///{tmp_path}/holds.db"
+        return
+    with closing(PostgreSqlBank(request.getfixturevalue("postgresql"))) as bank:
+        monkeypatch.setattr(Database, "synchronous_driver", choose_driver)
+        yield bank.url
+
+
+@pytest.fixture(params=[Holds, HoldStep])
+def holds(request: pytest.FixtureRequest, url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Holds]:
+    monkeypatch.setattr("raftcoord.participants.sql.requests.GROUP_COMMIT_S", 60)  # a busy machine ends groups early
+    with closing(request.param("holds", url)) as participant:
+        yield participant
+
+
+def prepare(seat: int) -> Prepare:
+    return Prepare(TxId.new(), ["at_commit", seat], wall_ms() + 60_000)
+
+
+def run_at_commit(url: str, statement: str) -> None:
+    with closing(drivers.connect(url)) as session:
+        execute(
+            session,
+            f"CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {statement}; RETURN NULL; END $$",
+            "CREATE CONSTRAINT TRIGGER t AFTER INSERT ON at_commit INITIALLY DEFERRED "
+            "FOR EACH ROW EXECUTE FUNCTION f()",
+        )
+
+
+@pytest.mark.parametrize("url", ["sqlite3", "psycopg"], indirect=True)
+def test_violation_gets_the_vote_of_an_immediate_one(holds: Holds, caplog: pytest.LogCaptureFixture) -> None:
+    deferred, immediate = (holds.prepare(TxId.new(), [table, 99]) for table in ("at_commit", "at_once"))
+    assert deferred.kind is VoteKind.NO
+    assert deferred == immediate._replace(reason=immediate.reason.replace("at_once", "at_commit"))
+    assert not holds.prepared()
+    assert not caplog.records
+
+
+def test_violation_does_not_affect_the_rest_of_its_group(holds: Holds, url: str) -> None:
+    for seats in ([99, 1, 1], [1, 99, 1], [1, 1, 99]):
+        commits = [Commit(txid) for txid in holds.prepared()]
+        prepares = [prepare(seat) for seat in seats]
+        replies = {request.txid: reply for request, reply in holds.run([*commits, *prepares])}
+        assert [replies[each.txid].kind is VoteKind.YES for each in prepares] == [seat == 1 for seat in seats]
+        assert all(replies[each.txid] is None for each in commits)
+        assert len(holds.prepared()) == 2
+    with closing(drivers.connect(url)) as session:
+        assert [seat for (seat,) in execute(session, "SELECT seat FROM at_commit", reads=True).rows] == [1] * 6
+
+
+@POSTGRESQL
+def test_violation_in_the_second_phase_leaves_the_branch_prepared(holds: Holds) -> None:
+    first, second = prepare(1), prepare(1)
+    holds.run([first])
+    replies = {request.txid: reply for request, reply in holds.run([second, Abort(first.txid)])}
+    assert isinstance(replies[first.txid], StorageError)
+    assert set(holds.prepared()) == {first.txid, second.txid}
+
+
+@POSTGRESQL
+@pytest.mark.parametrize(
+    "statement", ["RAISE 'overbooked'", "RAISE 'overbooked' USING ERRCODE = '45000'", "ASSERT false, 'overbooked'"]
+)
+def test_exception_of_a_deferred_trigger_is_a_logged_no_vote(
+    holds: Holds, url: str, statement: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    run_at_commit(url, statement)
+    assert holds.prepare(TxId.new(), ["at_commit", 1]).cause is AbortCause.PARTICIPANT_FAILED
+    assert "overbooked" in caplog.text
+
+
+@POSTGRESQL
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60)",
+        "RAISE transaction_resolution_unknown",
+        "RAISE serialization_failure",
+        "RAISE WARNING 'like a cancelled wait for the standby'",
+    ],
+)
+def test_unknown_or_temporary_failure_of_the_commit_gets_no_vote(holds: Holds, url: str, statement: str) -> None:
+    run_at_commit(url, statement)
+    assert holds.run([prepare(1)]) == []
+    assert holds.due_ms() is not None
+
+
+@pytest.fixture
+def serve(holds: Holds, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[Vote, int]]:
+    """A function that serves a prepare as a worker does, on a virtual clock. It returns the vote and its delay (ms)."""
+
+    def run(
+        seat: int, timeout_ms: int = 60_000, queued_ms: int = 0, on_retry: Callable[[int], None] = lambda _: None
+    ) -> tuple[Vote, int]:
+        now_ms = began_ms = wall_ms()
+        for module in ("managed", "database"):
+            monkeypatch.setattr(f"raftcoord.participants.{module}.clock_ms", lambda: now_ms)
+        replies = holds.run([prepare(seat)._replace(deadline_ms=began_ms + timeout_ms)])
+        while not replies:
+            now_ms = holds.due_ms() + queued_ms
+            on_retry(now_ms - began_ms)
+            replies = holds.run([])
+        return replies[0][1], now_ms - began_ms
+
+    holds._start_threads(lambda: None)
+    return run
+
+
+def test_foreign_key_waits_for_the_row_of_another_branch(serve: Any, url: str) -> None:
+    def insert_before_last_retry(waited_ms: int) -> None:
+        if waited_ms > 1_000:
+            with closing(drivers.connect(url)) as session:
+                execute(session, "INSERT INTO seats VALUES (2)")
+
+    vote, _ = serve(2, on_retry=insert_before_last_retry)
+    assert vote.kind is VoteKind.YES
+
+
+@POSTGRESQL
+@pytest.mark.parametrize(
+    ("timeout_ms", "queued_ms", "waited_ms"),
+    [(600_000, 0, 1_260), (1_000, 0, 333), (5_000, 1_400, 1_420), (5_000, 4_950, 4_970)],
+)
+def test_row_that_stays_missing_gets_a_final_no_in_time(
+    serve: Any, timeout_ms: int, queued_ms: int, waited_ms: int
+) -> None:
+    vote, delay_ms = serve(99, timeout_ms, queued_ms)
+    assert (vote.kind, vote.cause, delay_ms) == (VoteKind.NO, AbortCause.VOTED_NO, waited_ms)
+
+
+@POSTGRESQL
+@pytest.mark.parametrize("violation", ["check_violation", "unique_violation"])
+def test_other_violations_are_refused_at_once(serve: Any, url: str, violation: str) -> None:
+    run_at_commit(url, f"RAISE {violation}")
+    vote, delay_ms = serve(1)
+    assert (vote.kind, delay_ms) == (VoteKind.NO, 0)
+
+
+@POSTGRESQL
+@pytest.mark.parametrize(("timeout_ms", "is_retried"), [(30_000, True), (5_000, False)])
+def test_slow_function_is_retried_if_the_timeout_allows_it(
+    holds: Holds, timeout_ms: int, is_retried: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def take_two_seconds(function: Callable[..., Any], *arguments: Any) -> Any:
+        nonlocal now_ms
+        now_ms += 2_000
+        return function(*arguments)
+
+    now_ms = wall_ms()
+    monkeypatch.setattr("raftcoord.participants.managed.participant.clock_ms", lambda: now_ms)
+    monkeypatch.setattr(holds, "_invoke", take_two_seconds)
+    holds._start_threads(lambda: None)
+    replies = holds.run([prepare(99)._replace(deadline_ms=now_ms + timeout_ms)])
+    assert (not replies) == is_retried
