@@ -182,10 +182,7 @@ def open_socket(addresses: Sequence[Address], timeout: float) -> OpenConnection[
             except OSError as error:
                 failure = error
             until = now + wait_s
-            while True:
-                left_s = until - monotonic()
-                if not attempts or left_s <= 0:
-                    break
+            while attempts and (left_s := until - monotonic()) > 0:
                 for sock in _wait_for_connects(attempts, left_s):
                     reached, began = attempts.pop(sock)
                     code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)

@@ -30,8 +30,8 @@ def program(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
-@pytest.mark.parametrize(("version", "is_taken"), [((3, 14), False), ((3, 15), True), ((3, 99), True)])
-def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int], is_taken: bool) -> None:
+@pytest.mark.parametrize(("version", "is_taken"), [((3, 15, 0), False), ((3, 15, 1), True), ((3, 99, 0), True)])
+def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int, int], is_taken: bool) -> None:
     python = tmp_path / "python"
     program(python, f'#!/bin/sh\nexec {quoted(sys.executable)} -c "import sys; sys.version_info = {version}; $2"\n')
     done = subprocess.run(
@@ -42,9 +42,9 @@ def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int],
         env={**os.environ, "PYTHON": str(python)},
     )
     assert done.stdout.strip() == (str(python) if is_taken else "")
-    assert ("Python 3.15 or later is needed" in done.stderr) is not is_taken
+    assert ("Python 3.15.1 or later is needed" in done.stderr) is not is_taken
     allowed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"]
-    assert allowed == ">=3.15"
+    assert allowed == ">=3.15.1"
 
 
 @pytest.mark.parametrize(

@@ -205,9 +205,7 @@ class AckBatcher:
             try:
                 ends_at = 0.0
                 has_backlog = False
-                while True:
-                    if not self._gathered and monotonic() >= ends_at:
-                        break
+                while self._gathered or monotonic() < ends_at:
                     if self._open.acquire(timeout=0 if has_backlog else gather_s):
                         self._open.release()
                         return

@@ -54,9 +54,7 @@ def read_response(connection: Any) -> Result:
         connection._next_seq_id = 1
         count = connection._read_query_result()
         rows = list(connection._result.rows or ())
-        while True:
-            if not connection._result.has_next:
-                break
+        while connection._result.has_next:
             connection.next_result()  # the status of a compound statement
     finally:
         if hook is not None:

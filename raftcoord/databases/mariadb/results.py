@@ -92,9 +92,7 @@ def keep_result(connection: Any) -> Iterator[None]:
         if _is_unfinished(connection):
             with _record_rest(connection, state, is_async=False):
                 connection._result._finish_unbuffered_query()
-                while True:
-                    if not connection._result.has_next:
-                        break
+                while connection._result.has_next:
                     connection.next_result()
         yield
 
@@ -106,9 +104,7 @@ async def keep_result_async(connection: Any) -> AsyncIterator[None]:
         if _is_unfinished(connection):
             with _record_rest(connection, state, is_async=True):
                 await connection._result._finish_unbuffered_query()
-                while True:
-                    if not connection._result.has_next:
-                        break
+                while connection._result.has_next:
                     await connection.next_result()
         yield
 
@@ -137,9 +133,7 @@ async def keep_result_sets(connection: Any) -> AsyncIterator[None]:
 
     with keep_state(connection) as state:
         try:
-            while True:
-                if not _is_unfinished(connection):
-                    break
+            while _is_unfinished(connection):
                 await connection.next_result()
                 sets.append(connection._result)
         except BaseException:
