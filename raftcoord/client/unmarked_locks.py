@@ -6,6 +6,7 @@ These rules apply to each ticket separately, so the version can be raised while 
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, Protocol
 
 from raftcoord.api import operations
@@ -65,34 +66,9 @@ def reuse_kept(lock: _Lock) -> None:
     Only the missing names are then requested. If none is missing, ``lock`` takes over an earlier ticket.
     """
     use = lock._use
-    names = ", ".join(sorted(lock._use.names))
-
-    def is_reusable(each: _Lock) -> bool:
-        if each._use.is_marked or use.names.isdisjoint(each._use.names):
-            return False
-        if not each._use.is_deferred:
-            return True
-        # A ticket cannot be marked while a block relies on it, and even another thread's block may be waiting for this
-        # one. So wait for the mark only if reusing the ticket would be refused.
-        owners = [other.owner for other in each._use.borrowers if not other.is_over]
-        is_upgrade = each._is_ticket_shared > lock._is_ticket_shared
-        can_mark = not owners or (use.owner not in owners and (is_upgrade or use.names <= each._use.names))
-        if can_mark and (each._lease is not lock._lease or is_upgrade):
-            each._mark_if_unused()
-            return False
-        return use.names.isdisjoint(each._use.borrowed_names)
-
-    # Only the highest token exceeds those of the earlier holders of all names.
-    found: list[_Lock] = sorted(use.take_kept(is_reusable), key=lambda each: -each._token)
-    for lost in [each for each in found if each.lost]:
-        found.remove(lost)
-        lost._release_kept()
+    found = _take_reusable(lock)
     if not found:
         return
-    for each in found:
-        each._use.is_reused = True
-        if each._use.is_deferred and each._flow is not use.owner:
-            each._flow.reset()  # the ticket's task may have to wait for this block, which is not a deadlock
     missing = use.names.difference(*(each._use.names for each in found))
     first = found[0]._use
     if not missing and first.is_deferred and first.names - use.names and not first.borrowed_names:
@@ -102,25 +78,73 @@ def reuse_kept(lock: _Lock) -> None:
         reuse_kept(lock)
         return
     is_upgrade = not lock._is_ticket_shared and any(each._is_ticket_shared for each in found)
-    is_refused = is_upgrade or (not missing and found[0]._lease is not lock._lease)
-    kept = None if is_refused or missing else found.pop(0)
-    use.names = missing if kept is None else kept._use.names
+    if is_upgrade or (not missing and found[0]._lease is not lock._lease):
+        names = use.names
+        _borrow(use, missing, found)
+        raise _make_refusal(names, is_enclosed=any(each._use.is_deferred for each in found))
+    if missing:
+        _borrow(use, missing, found)
+    else:
+        _borrow(use, first.names, found[1:])
+        _take_over_ticket(lock, found[0])
+
+
+def _take_reusable(lock: _Lock) -> list[_Lock]:
+    """Take the kept locks that ``lock`` can reuse from their transaction. The one with the highest token is first."""
+    use = lock._use
+    # Only the highest token exceeds those of the earlier holders of all names.
+    found: list[_Lock] = sorted(use.take_kept(partial(_is_reusable, lock)), key=lambda each: -each._token)
+    for lost in [each for each in found if each.lost]:
+        found.remove(lost)
+        lost._release_kept()
     for each in found:
+        each._use.is_reused = True
+        if each._use.is_deferred and each._flow is not use.owner:
+            each._flow.reset()  # the ticket's task may have to wait for this block, which is not a deadlock
+    return found
+
+
+def _is_reusable(lock: _Lock, kept: _Lock) -> bool:
+    use = lock._use
+    if kept._use.is_marked or use.names.isdisjoint(kept._use.names):
+        return False
+    if not kept._use.is_deferred:
+        return True
+    # A ticket cannot be marked while a block relies on it, and even another thread's block may be waiting for this
+    # one. So wait for the mark only if reusing the ticket would be refused.
+    owners = [other.owner for other in kept._use.borrowers if not other.is_over]
+    is_upgrade = kept._is_ticket_shared > lock._is_ticket_shared
+    can_mark = not owners or (use.owner not in owners and (is_upgrade or use.names <= kept._use.names))
+    if can_mark and (kept._lease is not lock._lease or is_upgrade):
+        kept._mark_if_unused()
+        return False
+    return use.names.isdisjoint(kept._use.borrowed_names)
+
+
+def _borrow(use: LockUse, own_names: frozenset[str], lenders: list[_Lock]) -> None:
+    """Limit ``use`` to ``own_names``. It relies on ``lenders`` for the others, and their transaction keeps them."""
+    use.names = own_names
+    for each in lenders:
         each._use.borrowers = [use, *(other for other in each._use.borrowers if not other.is_over)]
-        each._use.finish(each, False, waits=False)  # the transaction keeps it again
-    if is_refused and any(each._use.is_deferred for each in found):
-        raise LocalProtocolError(
-            f"this joined function keeps its earlier lock on {names} together with that of an enclosing block, so it "
+        each._use.finish(each, False, waits=False)
+
+
+def _take_over_ticket(lock: _Lock, kept: _Lock) -> None:
+    lock._use.borrowers, kept._use.is_deferred = kept._use.borrowers, False
+    lock._number, lock._token, lock._until, lock._flow = kept._number, kept._token, kept._until, kept._flow
+    lock._why, lock._pid, lock._is_ticket_shared = "", kept._pid, kept._is_ticket_shared
+    lock._lease.move_ticket(lock._number, lock)
+
+
+def _make_refusal(names: frozenset[str], *, is_enclosed: bool) -> LocalProtocolError:
+    listed = ", ".join(sorted(names))
+    if is_enclosed:
+        return LocalProtocolError(
+            f"this joined function keeps its earlier lock on {listed} together with that of an enclosing block, so it "
             "cannot acquire it exclusively after shared, or with another ttl. Use the same options both times"
         )
-    if is_refused:
-        raise LocalProtocolError(
-            f"this joined function keeps its earlier lock on {names} until its caller's commit. Below "
-            f"cluster version {KEPT_LOCKS_VERSION}, it cannot acquire it exclusively after shared, or with another "
-            "ttl. Use the same options both times, or run `raftcoord upgrade`"
-        )
-    if kept is not None:
-        use.borrowers, kept._use.is_deferred = kept._use.borrowers, False
-        lock._number, lock._token, lock._until, lock._flow = kept._number, kept._token, kept._until, kept._flow
-        lock._why, lock._pid, lock._is_ticket_shared = "", kept._pid, kept._is_ticket_shared
-        lock._lease.move_ticket(lock._number, lock)
+    return LocalProtocolError(
+        f"this joined function keeps its earlier lock on {listed} until its caller's commit. Below "
+        f"cluster version {KEPT_LOCKS_VERSION}, it cannot acquire it exclusively after shared, or with another "
+        "ttl. Use the same options both times, or run `raftcoord upgrade`"
+    )
