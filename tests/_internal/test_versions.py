@@ -126,7 +126,7 @@ def test_sqlalchemy_is_refused_if_statements_hide_their_entity(monkeypatch: pyte
 
 
 def test_refusal_of_asyncmy_names_the_oldest_tested_version() -> None:
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    (wanted,) = (each for each in extras["test"] if each.startswith("asyncmy"))
+    groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]
+    (wanted,) = (each for each in groups["test"] if str(each).startswith("asyncmy"))
     with pytest.raises(ConfigError, match=f"install {wanted}$"):
         versions.require_names("asyncmy", object(), "_transport")

@@ -40,17 +40,17 @@ def licence_of(package: str) -> str:
 
 def test_manual_names_every_extra_and_licence() -> None:
     about = project()["project"]
-    extras = {name: group for name, group in about["optional-dependencies"].items() if name != "test"}
+    extras = about["optional-dependencies"]
     assert [name for name in extras if f"`{name}`" not in MANUAL] == []
     packages = {Requirement(each).name for group in (about["dependencies"], *extras.values()) for each in group}
     assert {each for each in packages if not re.search(r"\b(MIT|BSD|Apache)\b", licence_of(each))} == {"psycopg"}
 
 
 def requirements() -> list[Requirement]:
-    """The dependencies of the package and of all its extras."""
+    """The dependencies of the package, its extras and its dependency groups."""
     about = project()["project"]
-    groups = [about["dependencies"], *about["optional-dependencies"].values()]
-    return [each for group in groups for each in map(Requirement, group) if each.name != "raftcoord"]
+    groups = [about["dependencies"], *about["optional-dependencies"].values(), *project()["dependency-groups"].values()]
+    return [Requirement(each) for group in groups for each in group if isinstance(each, str)]
 
 
 def test_only_known_breaks_are_capped() -> None:
