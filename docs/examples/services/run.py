@@ -29,7 +29,7 @@ from raftcoord import Client
 from raftcoord.config import Config
 
 HERE = Path(__file__).resolve().parent
-CLI = [sys.executable, "-c", "from raftcoord_cli.entry import main; raise SystemExit(main())"]
+CLI = [sys.executable, "-m", "raftcoord"]
 PYTHON = ("orders", "stock", "payment")
 
 
