@@ -5,6 +5,7 @@ import socket
 import sys
 from collections.abc import Callable
 from typing import Final
+lazy import fcntl
 
 from raftcoord.errors import ConfigError
 
@@ -32,8 +33,6 @@ def at_fork(**hooks: Callable[[], object]) -> None:
 def sync_file(descriptor: int, *, data_only: bool = False) -> None:
     """Flush a file to disk. With ``data_only``, its modification time need not be flushed. Raises OSError."""
     if sys.platform == "darwin":
-        import fcntl
-
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, fsync does not flush the disk's cache
     elif data_only:
         os.fdatasync(descriptor)

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from raftcoord._internal import no_nodes
 from raftcoord.errors import ConfigError
+lazy from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
 
 URL: Final = "RAFTCOORD_URL"
 CONFIG: Final = "RAFTCOORD_CONFIG"
@@ -49,8 +50,6 @@ def credentials_file() -> Path | None:
 
     Setting the variable also enables TLS for a cluster given by URL.
     """
-    from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR  # it brings ssl, which most commands do not need
-
     return Path(named) if (named := os.environ.get(CREDENTIALS_ENV_VAR)) else None
 
 

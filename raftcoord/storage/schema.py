@@ -14,6 +14,7 @@ import sqlite3
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 from raftcoord._internal import portable
 from raftcoord._internal.sqlite_version import require_sqlite
@@ -21,6 +22,7 @@ from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.table import RowFormat
 from raftcoord.core.tables.version import NEWEST
 
+DB_FILE: Final = "node.db"
 FIRST_JOURNAL_FORMAT: Final = 3
 """The first format of node.db whose log is in the journal."""
 
@@ -70,7 +72,7 @@ def schema(application_id: int, form: int) -> dict[str, str]:
 
 def uri(path: Path, query: str) -> str:
     """Return ``path`` as a SQLite file URI with the parameters ``query``, such as "mode=ro"."""
-    return f"{path.absolute().as_uri()}?{query}"
+    return f"file://{quote(os.fsencode(path.absolute()))}?{query}"  # Path.as_uri would import urllib.request
 
 
 def check_sqlite_version() -> None:

@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from importlib.metadata import PackageNotFoundError, version
+from importlib.metadata import version
 
 import pytest
 
@@ -26,10 +26,7 @@ def test_unknown_name_raises_attribute_error() -> None:
 
 
 def test_version_matches_distribution() -> None:
-    try:
-        assert raftcoord.__version__ == version("raftcoord")
-    except PackageNotFoundError:
-        assert raftcoord.__version__ == "0+source"
+    assert raftcoord.__version__ == version("raftcoord")
 
 
 def test_sync_client_has_its_own_docstrings() -> None:

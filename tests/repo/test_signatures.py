@@ -20,7 +20,7 @@ NEED_DJANGO = ("raftcoord.django.", "raftcoord.tools.drills.traffic.")
 
 def list_definitions(module_name: str) -> Iterator[object]:
     """Yield the module's own functions and classes, and the methods of those classes."""
-    for each in vars(import_module(module_name)).values():
+    for each in list(vars(import_module(module_name)).values()):  # a lazy import can add a submodule
         if issubclass(type(each), FunctionType | type) and each.__module__ == module_name:
             yield each
             members = (getattr(member, "__func__", member) for member in vars(each).values())

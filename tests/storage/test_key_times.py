@@ -16,7 +16,7 @@ from raftcoord.core.tables.results import Results
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.errors import CorruptionError
-from raftcoord.storage import files
+from raftcoord.storage.schema import DB_FILE
 from raftcoord.storage.write import Write
 from raftcoord.tools.drills.pages import hide_last_row
 from raftcoord.types import Verdict
@@ -105,7 +105,7 @@ def test_hidden_key_is_reported_and_not_copied(disk: Disk, tmp_path: Path) -> No
     disk.apply(bind("a"))
     disk.db.close()
     with closing(opened(tmp_path)) as db:
-        hide_last_row(tmp_path / files.DB_FILE, KeyTimes.name)
+        hide_last_row(tmp_path / DB_FILE, KeyTimes.name)
         with pytest.raises(CorruptionError, match="lacks the time of the key"):
             Ledger(db.load().tables)[KeyTimes].get_time_ms(compute_key_digest("a"))
         with pytest.raises(CorruptionError):

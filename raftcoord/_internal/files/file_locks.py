@@ -5,12 +5,11 @@ Each function imports fcntl itself, because Windows lacks it and clients import 
 
 import errno
 from typing import IO, Any
+lazy import fcntl
 
 
 def lock(file: int | IO[Any], *, wait: bool = True, shared: bool = False) -> None:
     """Lock an open file or directory. Without ``wait``, raises BlockingIOError if the lock is taken."""
-    import fcntl
-
     fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
 
 
@@ -27,6 +26,4 @@ def try_lock(file: int | IO[Any], *, shared: bool = False) -> bool:
 
 def unlock(file: int | IO[Any]) -> None:
     """Release the lock. Unlike closing the file, this also works if a forked child has inherited the descriptor."""
-    import fcntl
-
     fcntl.flock(file, fcntl.LOCK_UN)

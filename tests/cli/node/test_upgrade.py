@@ -14,7 +14,7 @@ def test_upgrade_names_nodes_that_lack_the_newest_version(
 ) -> None:
     shell = Shell(config)
     assert shell.json("upgrade", "-y") == {"was": NEWEST, "version": NEWEST}
-    monkeypatch.setattr("raftcoord.core.tables.version.NEWEST", NEWEST + 1)  # the node is another process
+    monkeypatch.setattr("raftcoord_cli.node.NEWEST", NEWEST + 1)  # the node is another process
     refusal = shell.refusal("upgrade", "-y", code=5)
     assert "node n1 " in refusal
     assert f"does not support cluster version {NEWEST + 1}" in refusal
