@@ -17,7 +17,7 @@ from pymongo.client_session import ClientSession
 from raftcoord._internal import versions
 from raftcoord.admin.doctor.runner import run_checks
 from raftcoord.databases import drivers
-from raftcoord.databases.mariadb.drivers import _tls_only_pymysql_class
+from raftcoord.databases.mariadb.drivers.pymysql import _tls_only_pymysql_class
 from raftcoord.errors import ConfigError
 from raftcoord.fastapi.internals import check_names, check_request
 from raftcoord.integrations.sqlalchemy import branches, internals

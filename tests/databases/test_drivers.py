@@ -213,7 +213,7 @@ def test_unreliable_driver_tpc_methods_are_unused() -> None:
     for source in Path(databases.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text())):
             if isinstance(node, ast.Attribute) and node.attr.startswith("tpc_"):
-                assert (source.parent.name, node.attr) in {("postgresql", "tpc_commit"), ("postgresql", "tpc_rollback")}
+                assert (source.stem, node.attr) in {("psycopg2", "tpc_commit"), ("psycopg2", "tpc_rollback")}
 
 
 def test_import_does_not_load_database_modules() -> None:

@@ -11,7 +11,7 @@ from raftcoord import AsyncClient, Client
 from raftcoord.client.txn.retry import is_retryable
 from raftcoord.config import Config
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.postgresql.drivers import PsycopgSession
+from raftcoord.databases.postgresql.drivers.psycopg import PsycopgSession
 from tests.databases.banks import Bank
 from tests.databases.connections import SERVERS, Made, add, async_drivers, connected, sync_drivers
 from tests.databases.prepared_branches import stranded

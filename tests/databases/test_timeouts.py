@@ -17,8 +17,6 @@ import pytest
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, Unavailable, limits
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid, timeouts
-from raftcoord.databases.mariadb import drivers as mariadb_drivers
-from raftcoord.databases.postgresql import drivers as postgresql_drivers
 from raftcoord.databases.protocols import BranchStatus, ConnectionLost
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
 from tests.databases.connections import (
@@ -97,8 +95,8 @@ class TestOurOwnConnections:
             session.close()
 
     def test_connect_times_out_without_greeting(self, only: None, bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-        for module in (postgresql_drivers, mariadb_drivers):
-            monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 1)
+        for module in ("postgresql.drivers.base", "postgresql.drivers.pg8000", "mariadb.drivers.base"):
+            monkeypatch.setattr(f"raftcoord.databases.{module}.CONNECT_TIMEOUT_S", 1)
         with silent_server() as port:
             url = bank.url.replace(f":{bank.server.port}/", f":{port}/")  # type: ignore[attr-defined]
             with pytest.raises(ConnectionLost):

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.pool import ManagesConnection, PoolResetState
 
 from raftcoord.databases import drivers
-from raftcoord.databases.postgresql.drivers import forget_ended_transaction
+from raftcoord.databases.postgresql.drivers.asyncpg import forget_ended_transaction
 from raftcoord.databases.protocols import ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession, DriverSession, OverlappingSession
 from raftcoord.errors import LocalProtocolError

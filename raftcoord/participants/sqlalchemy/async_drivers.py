@@ -15,14 +15,10 @@ from sqlalchemy import Engine, NullPool
 
 from raftcoord._internal import versions
 from raftcoord.databases import drivers
-from raftcoord.databases.mariadb.drivers import MariaDbSyncSession
-from raftcoord.databases.postgresql.drivers import (
-    AsyncpgSession,
-    PostgreSqlSyncSession,
-    PsycopgBase,
-    _translate_error,
-    forget_ended_transaction,
-)
+from raftcoord.databases.mariadb.drivers.base import MariaDbSyncSession
+from raftcoord.databases.postgresql.drivers.asyncpg import AsyncpgSession, forget_ended_transaction
+from raftcoord.databases.postgresql.drivers.base import PostgreSqlSyncSession, translate_error
+from raftcoord.databases.postgresql.drivers.psycopg import PsycopgBase
 from raftcoord.databases.protocols import Result, SqlError, Statement
 from raftcoord.databases.session import NO_BRANCH, BaseSession, DriverSession
 from raftcoord.databases.timeouts import shut_down_socket, statement_timeout
@@ -232,7 +228,7 @@ def _call_adapter(method: Callable[[], object]) -> None:
     try:
         method()
     except Exception as error:
-        raise _translate_error(error, getattr(error.__cause__, "sqlstate", None)) from error
+        raise translate_error(error, getattr(error.__cause__, "sqlstate", None)) from error
 
 
 def _borrow_sqlite3_connection(adapter: Any, engine: Engine, run_in_loop: RunInLoop) -> DriverSession:

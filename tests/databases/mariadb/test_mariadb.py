@@ -14,7 +14,7 @@ from raftcoord import Aborted, Client, ConfigError, LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.fences import ensure_table
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.mariadb.drivers import PyMySqlSession
+from raftcoord.databases.mariadb.drivers.pymysql import PyMySqlSession
 from raftcoord.databases.mariadb.server import BINLOG_SETTINGS
 from raftcoord.databases.protocols import BranchStatus, CannotPrepare, Result, SqlError, Statement
 from raftcoord.databases.registry import get_database

@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.postgresql.drivers import _translate_error
+from raftcoord.databases.postgresql.drivers.base import translate_error
 from raftcoord.databases.postgresql.server import find
 from raftcoord.databases.protocols import (
     BranchStatus,
@@ -480,7 +480,7 @@ def test_busy_branch_error_is_explained(counting: DatabaseServer) -> None:
 def test_dropped_database_counts_as_connection_lost() -> None:
     """57P04, which a standby sends."""
     for code in ("57P01", "57P02", "57P03", "57P04", "57P05"):
-        assert isinstance(_translate_error(Exception("terminating connection"), code), ConnectionLost)
+        assert isinstance(translate_error(Exception("terminating connection"), code), ConnectionLost)
 
 
 def test_repeated_init_needs_no_create_privilege(bank: PostgreSqlBank) -> None:

@@ -9,7 +9,7 @@ import pytest
 from raftcoord import Attempt, Client
 from raftcoord.config import Config
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.postgresql import drivers
+from raftcoord.databases.postgresql.drivers.psycopg import PsycopgSession
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.pooler import Pooler
 from tests.steps.provider import Provider, charge, confirm
@@ -28,12 +28,12 @@ def order(client: Client, connection: Any, key: str) -> str:
 def test_prepared_statements_survive_deallocation_and_unusual_keys(
     config: Config, pg: PostgreSqlBank, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(drivers, "_PLAN_USES", 7)
+    monkeypatch.setattr("raftcoord.databases.postgresql.drivers.psycopg._PLAN_USES", 7)
     with (
         psycopg.connect(pg.url) as connection,
         Client.from_config(config, resources={"orders": pg.url}) as client,
     ):
-        with closing(drivers.PsycopgSession.connect(pg.url)) as session:
+        with closing(PsycopgSession.connect(pg.url)) as session:
             session.run(session.dialect.add_owner(Owner(client.cluster_id(timeout=20), "orders")))
         for number in range(10):
             order(client, connection, f"private-{number}")

@@ -1,0 +1,203 @@
+"""The session for PyMySQL, which can send several queries in one write."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import cache
+from typing import Any, Final
+
+from raftcoord._internal import versions
+from raftcoord.databases import error_hooks
+from raftcoord.databases.database import CONNECTION_NAME
+from raftcoord.databases.mariadb import DATABASE, pipeline, results
+from raftcoord.databases.mariadb.drivers.base import (
+    COMBINABLE,
+    INTERRUPTED_CODES,
+    NO_TLS_MESSAGE,
+    PROBE_TIMEOUT_S,
+    WRITES,
+    MariaDbSyncSession,
+    translate_error,
+)
+from raftcoord.databases.mariadb.options import CHARSET
+from raftcoord.databases.options import TlsMode, TlsOptions
+from raftcoord.databases.protocols import ConnectionLost, Result, SqlError, Statement
+from raftcoord.databases.session import OverlappingSession
+from raftcoord.databases.timeouts import statement_timeout
+
+_CLIENT_SSL: Final = 1 << 11
+"""The protocol's capability flag for TLS."""
+_START: Final = DATABASE.statements.own.begin
+
+
+class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
+    """A PyMySQL session. ``send`` and ``read_result`` are the two halves of PyMySQL's ``query``."""
+
+    private_names = (
+        "autocommit_mode _sock _closed _execute_command _read_query_result _read_bytes _result _affected_rows"
+    )
+    _accepts_pipeline = False
+
+    @classmethod
+    def supports_option(cls, name: str, value: str) -> bool:
+        return name == "ssl_key_password" or super().supports_option(name, value)
+
+    @classmethod
+    def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
+        import pymysql
+
+        connect: Any = pymysql.connect
+        arguments = {
+            "read_timeout": given["connect_timeout"],
+            **given,
+            "charset": CHARSET,
+            "program_name": CONNECTION_NAME,
+        }
+        if tls is not None and tls.mode is TlsMode.DISABLED:
+            arguments["ssl_disabled"] = True
+        elif tls is not None:
+            connect, arguments["ssl"] = _tls_only_pymysql_class(), tls.create_ssl_context()
+        made = connect(**arguments)
+        versions.require_names(
+            "PyMySQL", made, f"{cls.private_names} {pipeline.PRIVATE_NAMES} _read_timeout _read_packet"
+        )
+        made._read_timeout = given.get("read_timeout")  # the default was for connecting; statements may take longer
+        return made
+
+    def fileno(self) -> int:
+        return int(self.connection._sock.fileno())
+
+    def keep_result(self) -> AbstractContextManager[None]:
+        return results.keep_result(self.connection)
+
+    @contextlib.contextmanager
+    def _watch_errors(self, on_error: error_hooks.OnError) -> Iterator[None]:
+        with (
+            error_hooks.watch_starts(self.connection, ["_execute_command"], self.record_start),
+            error_hooks.watch_methods(self.connection, ["_read_packet"], on_error),
+        ):
+            yield
+
+    def combine_statements(self) -> None:
+        super().combine_statements()
+        if self.at_once and not self.driver_begins:
+            with statement_timeout(self, PROBE_TIMEOUT_S):  # a proxy may read only the first query
+                responses = self._run_pipeline([*pipeline.begin_sql(["DO 0"]), *pipeline.commit_sql([])])
+            self._accepts_pipeline = all(isinstance(each, Result) for each in responses)
+
+    def _can_use_pipeline(self, statements: Sequence[str]) -> bool:
+        """Autocommit is off if a function has lost its transaction; see ``hold_writes``."""
+        if not (self._accepts_pipeline and pipeline.is_idle(self.connection) and self.is_autocommit()):
+            return False
+        is_short = sum(map(len, statements)) <= pipeline.SQL_LENGTH_MAX
+        return is_short and all(sql.startswith(COMBINABLE) for sql in statements)
+
+    def can_share_commit(self) -> bool:
+        """Galera can replay a COMMIT that has lost a conflict, so there it stays outside compound statements."""
+        return super().can_share_commit() or (self._can_use_pipeline([]) and not self._is_galera)
+
+    def can_chain(self) -> bool:
+        return self.can_share_commit() and not (self.driver_begins or self.has_early_snapshot)
+
+    def execute(self, statement: Statement) -> Result:
+        if statement.sql == "COMMIT" and self.can_share_commit() and self._can_use_pipeline(statement.ahead):
+            return self._commit_and_end_request(statement)
+        if statement.ahead and statement.ahead[0] == _START:
+            rest = [*statement.ahead[1:], statement.sql]
+            adds_counts = not statement.reads and any(sql.startswith(WRITES) for sql in rest[:-1])
+            if self._can_use_pipeline(rest) and not adds_counts:
+                return _raise_if_failed(_combine_responses(self._run_pipeline(pipeline.begin_sql(rest))))
+        return super().execute(statement)
+
+    def _commit_and_end_request(self, statement: Statement) -> Result:
+        """Commit, do the work of ``end_request``, and send ``statement.following``, in one round trip."""
+        queries = pipeline.commit_sql(statement.ahead)
+        ending = self._end_request_sql()
+        if statement.following is None:
+            committed, *later = self._run_pipeline([*queries, *ending])
+            if isinstance(_combine_responses(later), Result):  # otherwise, ``end_request`` repeats it
+                self._forget_request()
+        else:
+            self._forget_request()
+            following = statement.following()
+            queries += pipeline.begin_sql([*ending, *following.ahead[1:], following.sql])
+            committed, *later = self._run_pipeline(queries)
+            self.early_response = _combine_responses(later)
+        if isinstance(committed, SqlError) and committed.code in INTERRUPTED_CODES:
+            raise ConnectionLost(f"{self._title} has interrupted a COMMIT: {committed}")
+        return _raise_if_failed(committed)
+
+    def _run_pipeline(self, queries: Sequence[str]) -> list[Result | SqlError]:
+        """Send the queries in one write, and return the response to each. Raises ConnectionLost."""
+        try:
+            pipeline.send(self.connection, queries)
+        except Exception as error:
+            raise translate_error(error, None, self._title) from error
+        return [self._read_response() for _ in queries]
+
+    def _read_response(self) -> Result | SqlError:
+        try:
+            return pipeline.read_response(self.connection)
+        except Exception as error:
+            failure = translate_error(error, self._error_code(error), self._title)
+            if isinstance(failure, ConnectionLost):
+                raise failure from error
+            failure.__cause__ = error
+            return failure
+
+    def _execute(self, statement: Statement) -> Result:
+        if statement.reads:
+            return super()._execute(statement)
+        return Result([], None, self.connection.query(statement.sql))
+
+    def send(self, statement: Statement) -> None:
+        try:
+            self.connection._execute_command(pipeline.COM_QUERY, statement.sql)
+        except Exception as error:
+            raise translate_error(error, self._error_code(error), self._title) from error
+
+    def read_result(self, statement: Statement) -> Result:
+        try:
+            return Result([], None, self.connection._read_query_result())
+        except Exception as error:
+            raise translate_error(error, self._error_code(error), self._title) from error
+
+    def close(self) -> None:
+        """Close the connection in such a way that a second ``close()`` does not raise.
+
+        PyMySQL closes the connection again at the end of ``with connection:``. Its "Already closed" error would hide an
+        InDoubt exception.
+        """
+        super().close()
+        self.connection._closed = False
+
+    def _new_cursor(self) -> Any:
+        from pymysql.cursors import Cursor
+
+        return self.connection.cursor(Cursor)
+
+
+def _combine_responses(responses: Sequence[Result | SqlError]) -> Result | SqlError:
+    """Return the first error, or else the last result."""
+    return next((each for each in responses if isinstance(each, SqlError)), responses[-1])
+
+
+def _raise_if_failed(response: Result | SqlError) -> Result:
+    if isinstance(response, SqlError):
+        raise response
+    return response
+
+
+@cache
+def _tls_only_pymysql_class() -> Any:
+    """Return a connection class that refuses a server without TLS. PyMySQL 1.1 would log in to it in plain text."""
+    import pymysql
+
+    def log_in(connection: Any) -> None:
+        if not connection.server_capabilities & _CLIENT_SSL:
+            raise pymysql.OperationalError(2026, NO_TLS_MESSAGE)  # CR_SSL_CONNECTION_ERROR
+        base._request_authentication(connection)
+
+    base: Any = pymysql.connections.Connection
+    versions.require_names("PyMySQL", base, "_request_authentication")
+    return type("Connection", (base,), {"_request_authentication": log_in})
