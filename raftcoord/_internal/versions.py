@@ -1,6 +1,7 @@
-"""The tested versions of the packages whose private names raftcoord uses, and the check for those names.
+"""The minimum and tested versions of other packages, and the check for the private names that raftcoord uses.
 
-An untested version gets a warning. A missing name is an error, which each integration raises before its first effect.
+An untested version gets a warning. A version below the minimum or a missing name is an error, which each integration
+raises before its first effect.
 """
 
 import platform
@@ -11,17 +12,22 @@ from typing import Final
 
 from raftcoord.errors import ConfigError
 
+MINIMUM: Final = {
+    "asyncmy": "0.3",  # older versions lack a name that only participants need, so ``require_names`` refuses them
+    "pymongo": "4.21",
+    "PyMySQL": "1.2.4",  # 1.1 logs in to a server without TLS, even if the URL requires TLS
+    "SQLAlchemy": "2.0.59",  # in 2.0.44, any listener for do_orm_execute applies a query's options to its eager loads
+}
+"""The lower bounds from pyproject.toml that raftcoord depends on. They do not bind a user who installs no extra."""
 TESTED: Final = {
     "Python": ("3.15", "3.16"),
     "Django": ("5.2.20", "6.2"),
     "fastapi": ("0.171", "0.172"),
-    "SQLAlchemy": ("2.0.59", "2.2"),
+    "SQLAlchemy": (MINIMUM["SQLAlchemy"], "2.2"),
     "psycopg": ("3.3", "3.4"),
-    "pymongo": ("4.21", "4.22"),
+    "pymongo": (MINIMUM["pymongo"], "4.22"),
 }
 """The tested range of each package: lower bound (inclusive) and upper bound (exclusive)."""
-_OLDEST: Final = {"asyncmy": "0.3"}
-"""The oldest suitable version of the packages without a tested range whose older versions lack a name."""
 
 
 def find_untested(*names: str) -> list[str]:
@@ -34,6 +40,19 @@ def find_untested(*names: str) -> list[str]:
             if not _parse_version(first) <= _parse_version(installed) < _parse_version(end):
                 found.append(f"{name} {installed} is installed, but raftcoord is tested with {name}>={first},<{end}")
     return found
+
+
+def require_minimum(package: str, installed: str) -> None:
+    """Raise ConfigError if ``installed`` is below the package's minimum. A pre-release counts as its release.
+
+    Take ``installed`` from the imported package. Its metadata is slow to read, and a frozen program has none.
+    """
+    minimum = MINIMUM[package]
+    if _parse_version(installed) < _parse_version(minimum):
+        raise ConfigError(
+            f"{package} {installed} is installed, but raftcoord needs {minimum} or later. Nothing was changed. "
+            f"To upgrade it, run: pip install '{package}>={minimum}'"
+        )
 
 
 def require_names(package: str, owner: object, names: str) -> None:
@@ -50,8 +69,8 @@ def make_unsupported_error(package: str, missing: str) -> ConfigError:
         installed = f"{package} {_get_version(package)}"
     if package in TESTED:
         wanted = "{}>={},<{}".format(package, *TESTED[package])
-    elif package in _OLDEST:
-        wanted = f"{package}>={_OLDEST[package]}"
+    elif package in MINIMUM:
+        wanted = f"{package}>={MINIMUM[package]}"
     else:
         wanted = f"another version of {package}"
     return ConfigError(

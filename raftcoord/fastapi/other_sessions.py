@@ -56,7 +56,6 @@ class OtherSessionWatcher(ExitStack):
     def _on_execute(self, state: orm.ORMExecuteState) -> None:
         if state.statement.is_dml or _WRITE_PATTERN.match(getattr(state.statement, "text", "")):
             self._written.add(state.session)
-        internals.drop_inherited_load_options(state)
 
     def _on_flush(self, session: orm.Session, *_: object) -> None:
         if self._has_changes(session):

@@ -1,6 +1,7 @@
-"""Untested versions are reported, and a missing private name is refused before any effect."""
+"""Untested versions are reported. An old version or a missing private name is refused before any effect."""
 
 import platform
+import re
 import runpy
 import tomllib
 from contextlib import closing
@@ -17,7 +18,6 @@ from pymongo.client_session import ClientSession
 from raftcoord._internal import versions
 from raftcoord.admin.doctor.runner import run_checks
 from raftcoord.databases import drivers
-from raftcoord.databases.mariadb.drivers.pymysql import _tls_only_pymysql_class
 from raftcoord.errors import ConfigError
 from raftcoord.fastapi.internals import check_names, check_request
 from raftcoord.integrations.sqlalchemy import branches, internals
@@ -31,6 +31,49 @@ from tests.support.paths import ROOT
 def test_extras_start_at_oldest_tested_version_and_have_no_cap(name: str) -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert extras["mongodb" if name == "pymongo" else name.lower()][0].endswith(f">={versions.TESTED[name][0]}")
+
+
+@pytest.mark.parametrize(("name", "minimum"), versions.MINIMUM.items())
+def test_minimum_equals_that_of_the_extras(name: str, minimum: str) -> None:
+    assert set(re.findall(rf'"{name}(?:\[\w+\])?>=([\d.]+)"', (ROOT / "pyproject.toml").read_text())) == {minimum}
+
+
+def test_manual_has_the_minimum_versions() -> None:
+    rows = re.findall(r"^\| (\w+) ([\d.]+) \|", (ROOT / "docs/reference/configuration.md").read_text(), re.MULTILINE)
+    wanted = {name.lower(): minimum for name, minimum in versions.MINIMUM.items() if name != "asyncmy"}
+    assert {name.lower(): minimum for name, minimum in rows} == wanted
+
+
+IMPORTED_BY = {"SQLAlchemy": "integrations.sqlalchemy.internals", "pymongo": "participants.mongodb"}
+
+
+def import_with_version(name: str, version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = str(import_module(f"raftcoord.{IMPORTED_BY[name]}").__file__)
+    monkeypatch.setattr(f"{name.lower()}.__version__", version)
+    runpy.run_path(path)
+
+
+@pytest.mark.parametrize(
+    ("name", "version"), [("SQLAlchemy", "2.0.58"), ("SQLAlchemy", "2.0.6"), ("pymongo", "4.20.1.dev0")]
+)
+def test_import_refuses_old_version(name: str, version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    minimum = versions.MINIMUM[name]
+    with pytest.raises(ConfigError, match=f"^{name} {version} is .* {minimum} or later.* install '{name}>={minimum}'$"):
+        import_with_version(name, version, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("SQLAlchemy", "2.0.59"),
+        ("SQLAlchemy", "2.0.100+vendor"),
+        ("SQLAlchemy", "2.2.0b1"),
+        ("pymongo", "4.21.0.dev0"),
+        ("pymongo", "5.0rc1"),
+    ],
+)
+def test_import_accepts_later_version(name: str, version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    import_with_version(name, version, monkeypatch)
 
 
 def test_installed_versions_are_in_range() -> None:
@@ -97,12 +140,6 @@ def test_driver_without_private_name_is_refused_each_time(name: str, monkeypatch
             drivers.session(connection, Branch("orders"))
 
 
-def test_pymysql_tls_check_is_not_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(pymysql.connections.Connection, "_request_authentication")
-    with pytest.raises(ConfigError, match="_request_authentication"):
-        _tls_only_pymysql_class.__wrapped__()
-
-
 def test_pymongo_is_refused_if_session_state_is_not_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     states: dict[object, object] = {}
     elsewhere = property(lambda session: states[session], states.__setitem__)
@@ -126,7 +163,5 @@ def test_sqlalchemy_is_refused_if_statements_hide_their_entity(monkeypatch: pyte
 
 
 def test_refusal_of_asyncmy_names_the_oldest_tested_version() -> None:
-    groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]
-    (wanted,) = (each for each in groups["test"] if str(each).startswith("asyncmy"))
-    with pytest.raises(ConfigError, match=f"install {wanted}$"):
+    with pytest.raises(ConfigError, match=f"install asyncmy>={versions.MINIMUM['asyncmy']}$"):
         versions.require_names("asyncmy", object(), "_transport")

@@ -1,4 +1,4 @@
-"""What the sessions of all MariaDB and MySQL drivers share."""
+"""The base classes and shared functions of the MariaDB and MySQL sessions."""
 
 import abc
 import contextlib
@@ -33,7 +33,7 @@ _CLIENT_ERRORS: Final = range(2000, 3000)
 """Errors of the client library, not of the server (MySQL reference manual, Client Error Message Reference)."""
 OUT_OF_SYNC: Final = 2014
 """CR_COMMANDS_OUT_OF_SYNC: the C library has sent nothing, because the last result is unfinished."""
-NO_TLS_MESSAGE: Final = "the URL requires TLS, but the server does not offer it; configure TLS on the server"
+_NO_TLS_MESSAGE: Final = "the URL requires TLS, but the server does not offer it; configure TLS on the server"
 _IN_TRANSACTION: Final = 1
 """SERVER_STATUS_IN_TRANS in the MySQL protocol."""
 PROBE_TIMEOUT_S: Final = 2.0
@@ -417,7 +417,7 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         """
         rows = self.execute(Statement("SHOW SESSION STATUS LIKE 'Ssl_cipher'", reads=True)).rows
         if tls.mode is not TlsMode.DISABLED and not any(cipher for _, cipher in rows):
-            raise ConnectionLost(f"the connection to {self._title} failed: {NO_TLS_MESSAGE}")
+            raise ConnectionLost(f"the connection to {self._title} failed: {_NO_TLS_MESSAGE}")
 
     def is_closed(self) -> bool:
         return not self.connection.open

@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
-from functools import cache
 from typing import Any, Final
 
 from raftcoord._internal import versions
@@ -13,7 +12,6 @@ from raftcoord.databases.mariadb import DATABASE, pipeline, results
 from raftcoord.databases.mariadb.drivers.base import (
     COMBINABLE,
     INTERRUPTED_CODES,
-    NO_TLS_MESSAGE,
     PROBE_TIMEOUT_S,
     WRITES,
     MariaDbSyncSession,
@@ -25,8 +23,6 @@ from raftcoord.databases.protocols import ConnectionLost, Result, SqlError, Stat
 from raftcoord.databases.session import OverlappingSession
 from raftcoord.databases.timeouts import statement_timeout
 
-_CLIENT_SSL: Final = 1 << 11
-"""The protocol's capability flag for TLS."""
 _START: Final = DATABASE.statements.own.begin
 
 
@@ -39,6 +35,12 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
     _accepts_pipeline = False
 
     @classmethod
+    def check_version(cls) -> None:
+        import pymysql
+
+        versions.require_minimum("PyMySQL", ".".join(map(str, pymysql.VERSION[:3])))  # __version__ imitates mysqlclient
+
+    @classmethod
     def supports_option(cls, name: str, value: str) -> bool:
         return name == "ssl_key_password" or super().supports_option(name, value)
 
@@ -46,7 +48,6 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
     def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         import pymysql
 
-        connect: Any = pymysql.connect
         arguments = {
             "read_timeout": given["connect_timeout"],
             **given,
@@ -56,8 +57,8 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
         if tls is not None and tls.mode is TlsMode.DISABLED:
             arguments["ssl_disabled"] = True
         elif tls is not None:
-            connect, arguments["ssl"] = _tls_only_pymysql_class(), tls.create_ssl_context()
-        made = connect(**arguments)
+            arguments["ssl"] = tls.create_ssl_context()
+        made: Any = pymysql.connect(**arguments)
         versions.require_names(
             "PyMySQL", made, f"{cls.private_names} {pipeline.PRIVATE_NAMES} _read_timeout _read_packet"
         )
@@ -186,18 +187,3 @@ def _raise_if_failed(response: Result | SqlError) -> Result:
     if isinstance(response, SqlError):
         raise response
     return response
-
-
-@cache
-def _tls_only_pymysql_class() -> Any:
-    """Return a connection class that refuses a server without TLS. PyMySQL 1.1 would log in to it in plain text."""
-    import pymysql
-
-    def log_in(connection: Any) -> None:
-        if not connection.server_capabilities & _CLIENT_SSL:
-            raise pymysql.OperationalError(2026, NO_TLS_MESSAGE)  # CR_SSL_CONNECTION_ERROR
-        base._request_authentication(connection)
-
-    base: Any = pymysql.connections.Connection
-    versions.require_names("PyMySQL", base, "_request_authentication")
-    return type("Connection", (base,), {"_request_authentication": log_in})

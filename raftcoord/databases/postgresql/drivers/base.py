@@ -1,4 +1,4 @@
-"""What the sessions of all PostgreSQL drivers share."""
+"""The base classes and shared functions of the PostgreSQL sessions."""
 
 import contextlib
 import re
