@@ -4,30 +4,39 @@ A node processes no message from a peer until both have stored each other's iden
 the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final, Protocol
 
 from raftcoord import limits
+from raftcoord.consensus.identity import Introduction
 from raftcoord.errors import ConfigError, NotTrusted, RaftcoordError, RemoteProtocolError
 from raftcoord.rpc.connection import Connection
 from raftcoord.tls.principals import Role
 from raftcoord.types import NodeName
-
-if TYPE_CHECKING:
-    from raftcoord.consensus.peers import Peers
 
 ROLE: Final = "peer"
 ALIVE: Final = "alive"
 """A liveness probe, which is the only request that the accepting end sends."""
 
 
+class InboundOwner(Protocol):
+    """Handles what arrives on the accepted connections. ``Peers`` (peers.py) implements and describes the methods."""
+
+    def check_hello(self, inbound: Inbound, details: dict[str, Any]) -> tuple[Introduction, bool]: ...
+    def build_hello_fields(self, to: NodeName, identity: str) -> dict[str, Any]: ...
+    def receive(self, inbound: Inbound, rows: list[Any], wall_ms: int) -> None: ...
+    def on_inbound_closed(self, inbound: Inbound) -> None: ...
+    def forward_snapshot_request(
+        self, inbound: Inbound, step: str, params: list[Any], reply: Callable[[Any], None]
+    ) -> None: ...
+
+
 class Inbound:
     """A connection that a peer dialed. It carries the peer's Raft messages and snapshot transfers."""
 
-    def __init__(self, peers: Peers) -> None:
-        self._peers = peers
+    def __init__(self, owner: InboundOwner) -> None:
+        self._owner = owner
         self.name = NodeName("")
         self.identity = ""
         self.boot: object = None
@@ -47,9 +56,9 @@ class Inbound:
             raise ConfigError(f"this is the peer port, which is for nodes; a {role[:20]} uses the client port")
         if conn.is_secured:
             _check_certificate(conn, details.get("node"))
-        intro, self._is_confirmed = self._peers.check_hello(self, details)
+        intro, self._is_confirmed = self._owner.check_hello(self, details)
         self.name, self.identity, self._conn = intro.name, intro.identity, conn
-        return self._peers.build_hello_fields(intro.name, intro.identity)
+        return self._owner.build_hello_fields(intro.name, intro.identity)
 
     @property
     def is_open(self) -> bool:
@@ -82,7 +91,7 @@ class Inbound:
         self._check_confirmed()
         if method not in ("copy_begin", "copy_chunk", "copy_end"):
             raise RemoteProtocolError(f"the request {method[:60]!r} on the peer port")
-        self._peers.forward_snapshot_request(
+        self._owner.forward_snapshot_request(
             self, method, params, lambda ok: None if conn.closed else conn.reply(request_id, ok)
         )
 
@@ -91,13 +100,13 @@ class Inbound:
         self._check_confirmed()
         match method, params:
             case "raft", [list(rows), int(wall_ms)] if type(wall_ms) is int and abs(wall_ms) <= limits.TIME_MS_MAX:
-                self._peers.receive(self, rows, wall_ms)
+                self._owner.receive(self, rows, wall_ms)
             case _:
                 raise RemoteProtocolError(f"a malformed notification {method[:60]!r} on the peer port")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Unregister this connection from Peers."""
-        self._peers.on_inbound_closed(self)
+        """Unregister this connection from its owner."""
+        self._owner.on_inbound_closed(self)
 
     def _check_confirmed(self) -> None:
         if not self._is_confirmed:

@@ -26,7 +26,7 @@ async def leave_follower_behind(cluster: Cluster) -> tuple[str, str, list[TxId]]
     txids = [await cluster.decided(await cluster.leader()) for _ in range(30)]
     leader = await cluster.leader()
     await async_until(cluster.nodes[leader].store_soon(), "the ledger to be stored")
-    await async_until(lambda: cluster.nodes[leader].position().log_first > 10, "the log to be compacted")
+    await async_until(lambda: cluster.nodes[leader].status.position().log_first > 10, "the log to be compacted")
     return leader, away, txids
 
 
@@ -45,7 +45,7 @@ def test_returning_follower_gets_the_ledger_of_a_healthy_node(tmp_path: Path, da
             await cluster.start(away)
             await cluster.agreed()
             assert all(map(cluster.nodes[away].ledger.decision, txids))
-            assert [name for name, node in cluster.nodes.items() if node.is_corrupt] == [damaged]
+            assert [name for name, node in cluster.nodes.items() if node.status.is_corrupt] == [damaged]
             assert await cluster.leader() != damaged
 
     asyncio.run(test())
@@ -65,7 +65,7 @@ def test_receiver_that_rejects_every_copy_causes_no_election(tmp_path: Path, mon
             await cluster.start(away)
             await async_until(lambda: len(rejected) >= 4, "several copies")
             assert (await cluster.leader(), cluster.nodes[leader].term) == (leader, term)
-            assert not cluster.nodes[leader].is_corrupt
+            assert not cluster.nodes[leader].status.is_corrupt
 
     monkeypatch.setattr("raftcoord.storage.node_db.NodeDb.install", reject)
     asyncio.run(test())

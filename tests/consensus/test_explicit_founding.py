@@ -21,14 +21,14 @@ def run(directory: Path, test: Callable[[Cluster], Coroutine[Any, Any, None]]) -
 
 def tell(cluster: Cluster, *names: str) -> None:
     for name in names or cluster.names:
-        cluster.nodes[name].allow_founding()
+        cluster.nodes[name].founding.allow()
 
 
 async def check_held(cluster: Cluster, name: str) -> None:
     """Wait until the other nodes have reached ``name``, and check that it prevents the founding."""
     others = [each for each in cluster.nodes if each != name]
     await async_until(lambda: all("raftcoord found" in cluster.link(each, name)["why"] for each in others), "refusals")
-    assert cluster.nodes[name].awaits_founding
+    assert cluster.nodes[name].founding.is_held
     assert not cluster.dbs[name].load().peers
     assert [node.members for node in cluster.nodes.values()] == [None] * 3
 

@@ -212,7 +212,7 @@ def damaged_snapshot_is_refused() -> None:
                 await cluster.decided(await cluster.leader())
                 await asyncio.sleep(0.06)
             leader = cluster.nodes[await cluster.leader()]
-            first_kept = leader.position().log_first
+            first_kept = leader.status.position().log_first
             sound = NodeDb.snapshot_to
             damaged: list[Path] = []
 
@@ -579,16 +579,21 @@ def wiped_node_cannot_elect_stale_leader() -> None:
             await cluster.start(cut_off)
             ends = ((cut_off, wiped), (wiped, cut_off))
             await async_until(
-                lambda: all("was wiped" in cluster.link(*end)["why"] for end in ends) or cluster.nodes[cut_off].leader,
+                lambda: (
+                    all("was wiped" in cluster.link(*end)["why"] for end in ends)
+                    or cluster.nodes[cut_off].status.leader
+                ),
                 "a refusal or a leader",
             )
-            assert [cluster.nodes[name].leader for name in (cut_off, wiped)] == [None, None], "elected without it"
+            assert [cluster.nodes[name].status.leader for name in (cut_off, wiped)] == [None, None], (
+                "elected without it"
+            )
             await cluster.start(leader)
             node = cluster.nodes[cut_off]
-            await async_until(lambda: node.leader is not None, "a leader of those two that have their data")
+            await async_until(lambda: node.status.leader is not None, "a leader of those two that have their data")
             await async_until(lambda: node.ledger.decision(txid) is not None, "the decision")
             assert node.ledger.state(txid) is State.COMMITTED
-            assert cluster.nodes[wiped].position().role == "waiting"
+            assert cluster.nodes[wiped].status.position().role == "waiting"
 
     with make_data_directory() as directory:
         asyncio.run(run(directory))
@@ -613,7 +618,7 @@ def wiped_node_is_refused_in_both_directions() -> None:
             )
             assert not any(cluster.link(*link)["up"] for link in links)
             assert all(f"`raftcoord node replace {wiped}`" in cluster.link(*link)["why"] for link in links)
-            assert cluster.nodes[wiped].position().log_last == 1, "it heard something"
+            assert cluster.nodes[wiped].status.position().log_last == 1, "it heard something"
 
     with make_data_directory() as directory:
         asyncio.run(run(directory))
@@ -637,7 +642,7 @@ def peer_is_ignored_until_identity_is_stored() -> None:
             )
             assert not any(cluster.link(*link)["up"] for link in links), "up without an identity on disk"
             assert cluster.dbs["n1"].load().peers == {}
-            assert {node.position().role for node in cluster.nodes.values()} == {"waiting"}
+            assert {node.status.position().role for node in cluster.nodes.values()} == {"waiting"}
             runner.held = False
             runner.release()
             await cluster.leader()
@@ -692,7 +697,7 @@ def unadmitted_node_refuses_snapshot() -> None:
         async with Cluster(config_in(directory)) as cluster:
             await cluster.start("n1")
             with refused(Unavailable, "a copy of the ledger"):
-                cluster.nodes["n1"].on_snapshot_request(2, "copy_begin", [1, 9, 1, 10, 0], lambda _: None)
+                cluster.nodes["n1"].inbox.on_snapshot_request(2, "copy_begin", [1, 9, 1, 10, 0], lambda _: None)
             assert list((directory / "n1").glob("*.tmp")) == []
 
     with make_data_directory() as directory:

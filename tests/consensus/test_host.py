@@ -14,6 +14,7 @@ import pytest
 from raftcoord import limits
 from raftcoord.consensus import snapshot_transfer
 from raftcoord.consensus.consensus import Consensus
+from raftcoord.consensus.founding import Founding
 from raftcoord.consensus.pysyncobj import raft
 from raftcoord.consensus.sync_thread import FAST_SYNC_S_MAX, SyncThread
 from raftcoord.consensus.wire import size_of
@@ -83,13 +84,13 @@ def test_decision_is_replicated_to_all_nodes(nodes: int, tmp_path: Path) -> None
         await cluster.agreed()
         for node in cluster.nodes.values():
             assert [node.ledger.state(txid) for txid in txids] == [State.ABORTED, State.COMMITTED] * nodes
-            assert node.leader == leader
-            assert node.is_leader == (node.position().role == "leader") == (node.leader == node._name)
+            assert node.status.leader == leader
+            assert node.is_leader == (node.status.position().role == "leader") == (node.status.leader == node._name)
             assert (
-                node.position().log_first
+                node.status.position().log_first
                 <= node.applied_index
-                == node.position().commit_index
-                == node.position().log_last
+                == node.status.position().commit_index
+                == node.status.position().log_last
             )
             assert node.applied_term == node.term
         assert cluster.halted == []
@@ -151,7 +152,7 @@ def test_leader_and_cluster_id_reach_all_nodes(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         heard: list[Any] = []
         for name, node in cluster.nodes.items():
-            node.on_leader_change.append(lambda name=name: heard.append(name))
+            node.listeners.on_leader_change.append(lambda name=name: heard.append(name))
         leader = await cluster.leader()
         assert await cluster.propose(leader, SetClusterId("00112233aabbccdd")) == ApplyResult(True)
         assert await cluster.propose(leader, SetClusterId("ffffffffffffffff")) == ApplyResult(False)
@@ -169,18 +170,19 @@ def test_node_reports_status_of_its_peers(tmp_path: Path) -> None:
         gone = (await cluster.followers())[0]
         await cluster.stop(gone)
         node = cluster.nodes[leader]
-        await async_until(lambda: not node.peers_status()[gone]["up"], "the link to be down")
-        status = node.peers_status()
+        await async_until(lambda: not node.status.peers_status()[gone]["up"], "the link to be down")
+        status = node.status.peers_status()
         other = next(name for name in cluster.nodes if name != leader)
         assert set(status) == set(cluster.names) - {leader}
         assert (status[other]["up"], status[other]["why"]) == (True, "")
         assert status[gone]["why"]
         await async_until(
-            lambda: node.peers_status()[other]["match"] == node.position().log_last, "the other to catch up"
+            lambda: node.status.peers_status()[other]["match"] == node.status.position().log_last,
+            "the other to catch up",
         )
-        assert cluster.nodes[other].peers_status()[leader]["match"] is None
-        assert node.clock_offsets()[gone] is None
-        assert abs(node.clock_offsets()[other] or 0) < 60_000
+        assert cluster.nodes[other].status.peers_status()[leader]["match"] is None
+        assert node.status.clock_offsets()[gone] is None
+        assert abs(node.status.clock_offsets()[other] or 0) < 60_000
 
     run(tmp_path, test)
 
@@ -189,15 +191,17 @@ def test_frozen_peer_has_no_clock_offset(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         node, (still, other) = cluster.nodes[leader], await cluster.followers()
-        await async_until(lambda: None not in node.clock_offsets().values(), "both clocks to be heard")
+        await async_until(lambda: None not in node.status.clock_offsets().values(), "both clocks to be heard")
         await async_until(lambda: not cluster.nodes[still]._host.busy, "a moment without a sync")
         cluster.nodes[still]._host.running = False  # as SIGSTOP: the kernel keeps its sockets
-        await async_until(lambda: node.clock_offsets()[NodeName(still)] is None, "its clock to be forgotten")
-        assert node.peers_status()[NodeName(still)]["up"]
-        assert node.clock_offsets()[NodeName(other)] is not None
+        await async_until(lambda: node.status.clock_offsets()[NodeName(still)] is None, "its clock to be forgotten")
+        assert node.status.peers_status()[NodeName(still)]["up"]
+        assert node.status.clock_offsets()[NodeName(other)] is not None
         cluster.nodes[still]._host.running = True
         cluster.nodes[still]._host.on_timer()
-        await async_until(lambda: node.clock_offsets()[NodeName(still)] is not None, "its clock to be heard again")
+        await async_until(
+            lambda: node.status.clock_offsets()[NodeName(still)] is not None, "its clock to be heard again"
+        )
 
     run(tmp_path, test)
 
@@ -205,9 +209,9 @@ def test_frozen_peer_has_no_clock_offset(tmp_path: Path) -> None:
 def test_leader_clock_jump_shifts_all_offsets(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         node = cluster.nodes[await cluster.leader()]
-        await async_until(lambda: None not in node.clock_offsets().values(), "both clocks to be heard")
-        node._peers._env = replace(node._peers._env, wall_ms=lambda: (time.time_ns() // 1_000_000) + 172_800_000)
-        offsets = node.clock_offsets().values()  # nothing was heard in between
+        await async_until(lambda: None not in node.status.clock_offsets().values(), "both clocks to be heard")
+        node.peers._env = replace(node.peers._env, wall_ms=lambda: (time.time_ns() // 1_000_000) + 172_800_000)
+        offsets = node.status.clock_offsets().values()  # nothing was heard in between
         assert all(offset is not None and abs(offset + 172_800_000) < 60_000 for offset in offsets)
 
     run(tmp_path, test)
@@ -230,12 +234,12 @@ def test_leader_reports_its_hanging_disk(
         node, runner = cluster.nodes[name], runners[name]
         runner.held = True
         cluster.decide(name)
-        await async_until(lambda: node.disk_hang_s, "the hang to be noticed")
-        assert node.position().role == role
-        await async_until(lambda: node.leader == (name if nodes == 1 else None), "the others to elect a leader")
+        await async_until(lambda: node.status.disk_hang_s, "the hang to be noticed")
+        assert node.status.position().role == role
+        await async_until(lambda: node.status.leader == (name if nodes == 1 else None), "the others to elect a leader")
         runner.held = False
         runner.release()
-        await async_until(lambda: node.leader and not node.disk_hang_s, "the node to resume")
+        await async_until(lambda: node.status.leader and not node.status.disk_hang_s, "the node to resume")
         assert caplog.text.count("disk hangs") == caplog.text.count("disk responds again") == 1
 
     run(tmp_path, test, nodes, start=False)
@@ -258,12 +262,14 @@ def test_hanging_node_accepts_submits_while_no_other_node_leads(
             if later_hang:
                 runners[first].held = True
                 cluster.decide(first)
-                await async_until(lambda: node.leader is None, "the others to elect a leader")
+                await async_until(lambda: node.status.leader is None, "the others to elect a leader")
             for runner in runners.values():
                 runner.held = True
             cluster.decide(await cluster.leader_but(first) if later_hang else first)
-            await async_until(lambda: node.disk_hang_s and node.leader == first, "the node to accept submits")
-            assert (node.position().role, node.position().leader) == ("follower", first)
+            await async_until(
+                lambda: node.status.disk_hang_s and node.status.leader == first, "the node to accept submits"
+            )
+            assert (node.status.position().role, node.status.position().leader) == ("follower", first)
         finally:
             for runner in runners.values():
                 runner.held = False
@@ -286,7 +292,7 @@ def test_nothing_is_acknowledged_before_sync(tmp_path: Path) -> None:
             runners[name].held = True
         answer = cluster.decide(leader)
         await async_until(lambda: all(runners[name].waiting for name in followers), "entries that wait for a sync")
-        assert cluster.nodes[leader].position().log_last > cluster.nodes[leader].position().commit_index
+        assert cluster.nodes[leader].status.position().log_last > cluster.nodes[leader].status.position().commit_index
         assert not answer.done()
         runners[followers[0]].held = False
         runners[followers[0]].release()
@@ -305,7 +311,7 @@ def test_leader_counts_only_its_synced_entries(tmp_path: Path) -> None:
         answer = cluster.decide("n1")
         await async_until(lambda: runner.waiting, "the sync")
         assert not answer.done()
-        assert cluster.nodes["n1"].position().commit_index < cluster.nodes["n1"].position().log_last
+        assert cluster.nodes["n1"].status.position().commit_index < cluster.nodes["n1"].status.position().log_last
         runner.held = False
         runner.release()
         assert (await answer).first
@@ -322,12 +328,12 @@ def test_proposals_made_during_sync_are_batched_into_one_entry(tmp_path: Path) -
         runner.held = True
         first = cluster.decide("n1")
         await async_until(lambda: runner.waiting, "the first sync")
-        before = cluster.nodes["n1"].position().log_last
+        before = cluster.nodes["n1"].status.position().log_last
         rest = [cluster.decide("n1") for _ in range(50)]
         runner.held = False
         runner.release()
         await asyncio.gather(first, *rest)
-        assert cluster.nodes["n1"].position().log_last == before + 1, "fifty proposals, one entry, one sync"
+        assert cluster.nodes["n1"].status.position().log_last == before + 1, "fifty proposals, one entry, one sync"
 
     run(tmp_path, test, nodes=1, start=False)
 
@@ -374,14 +380,14 @@ def test_lagging_follower_receives_snapshot(tmp_path: Path) -> None:
         behind = (await cluster.followers())[0]
         before = await cluster.decided(behind)
         await cluster.agreed()
-        last = cluster.nodes[behind].position().log_last
+        last = cluster.nodes[behind].status.position().log_last
         await cluster.stop(behind)
         missed = [await cluster.decided(leader) for _ in range(12)]
-        await async_until(lambda: cluster.nodes[leader].position().log_first > last, "the log to be cut")
+        await async_until(lambda: cluster.nodes[leader].status.position().log_first > last, "the log to be cut")
         await cluster.start(behind)
         await cluster.agreed()
         node = cluster.nodes[behind]
-        assert node.position().log_first > last, "it was told by the log, not by a copy"
+        assert node.status.position().log_first > last, "it was told by the log, not by a copy"
         assert {node.ledger.state(txid) for txid in (before, *missed)} == {State.COMMITTED}
         after = await cluster.decided(behind)
         await async_until(
@@ -412,11 +418,11 @@ def test_snapshot_without_space_is_skipped_and_logged_once(
         leader = await cluster.leader()
         behind = (await cluster.followers())[0]
         await cluster.agreed()
-        last = cluster.nodes[behind].position().log_last
+        last = cluster.nodes[behind].status.position().log_last
         await cluster.stop(behind)
         for _ in range(12):
             await cluster.decided(leader)
-        await async_until(lambda: cluster.nodes[leader].position().log_first > last, "the log's compaction")
+        await async_until(lambda: cluster.nodes[leader].status.position().log_first > last, "the log's compaction")
         monkeypatch.setattr(module, "check_free_space", no_room)
         await cluster.start(behind)
         await async_until(lambda: len(tries) >= 4, "the fourth try")
@@ -449,11 +455,11 @@ def test_interrupted_snapshot_transfer_is_retried(tmp_path: Path, monkeypatch: p
         leader = await cluster.leader()
         behind = (await cluster.followers())[0]
         await cluster.agreed()
-        last = cluster.nodes[behind].position().log_last
+        last = cluster.nodes[behind].status.position().log_last
         await cluster.stop(behind)
         for _ in range(12):
             await cluster.decided(leader)
-        await async_until(lambda: cluster.nodes[leader].position().log_first > last, "the log to be cut")
+        await async_until(lambda: cluster.nodes[leader].status.position().log_first > last, "the log to be cut")
         await cluster.start(behind)
         await cluster.agreed()
         assert len(attempts) >= 2
@@ -549,10 +555,12 @@ def test_disk_stall_does_not_exhaust_memory(tmp_path: Path) -> None:
         runner.held = True
         cluster.decide("n2")
         await async_until(lambda: runner.waiting, "the sync that hangs")
-        await async_until(lambda: cluster.nodes["n2"].leader in ("n2", "n3"), "a leader whose disk does not hang")
+        await async_until(
+            lambda: cluster.nodes["n2"].status.leader in ("n2", "n3"), "a leader whose disk does not hang"
+        )
         for _ in range(100):
             await cluster.decided("n2")
-        await async_until(lambda: cluster.nodes["n1"]._unread_bytes > 3_000, "more entries than n1 may keep")
+        await async_until(lambda: cluster.nodes["n1"].inbox._unread_bytes > 3_000, "more entries than n1 may keep")
         assert 0 < unread(cluster.nodes["n1"]) < 3_000, "all but what came just before the disk hung"
         runner.held = False
         runner.release()
@@ -568,8 +576,8 @@ def test_unexpected_error_halts_node(tmp_path: Path) -> None:
         def broken() -> None:
             raise ZeroDivisionError("a bug")
 
-        cluster.nodes["n1"].on_leader_change.append(broken)
-        cluster.nodes["n1"]._reported_leader = (None, 0)
+        cluster.nodes["n1"].listeners.on_leader_change.append(broken)
+        cluster.nodes["n1"].listeners._reported_leader = (None, 0)
         await async_until(lambda: cluster.halted, "the halt")
         [(_, error)] = cluster.halted
         assert isinstance(error, Halt)
@@ -581,10 +589,10 @@ def test_unexpected_error_halts_node(tmp_path: Path) -> None:
 def test_error_after_storing_members_halts_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the node would keep running without participating, unnoticed."""
 
-    def broken(_: Consensus) -> None:
+    def broken(_: Founding) -> None:
         raise ZeroDivisionError("a bug")
 
-    monkeypatch.setattr(Consensus, "_on_founded", broken)
+    monkeypatch.setattr(Founding, "_on_founded", broken)
 
     async def test(cluster: Cluster) -> None:
         await async_until(lambda: cluster.halted, "the halt")
@@ -599,7 +607,7 @@ def test_stop_fails_all_pending_proposals(tmp_path: Path) -> None:
         await cluster.leader()
         alone = (await cluster.followers())[0]
         await cluster.stop(*(name for name in cluster.names if name != alone))
-        await async_until(lambda: cluster.nodes[alone].leader is None, "the leader to be missed")
+        await async_until(lambda: cluster.nodes[alone].status.leader is None, "the leader to be missed")
         waiting = cluster.decide(alone)
         await cluster.stop(alone)
         answer = await waiting
@@ -659,14 +667,14 @@ def test_node_of_other_cluster_is_refused_with_reason(tmp_path: Path) -> None:
         nodes = tuple(replace(node, data_dir=tmp_path / "other" / node.name) for node in cluster.config.nodes)
         other = replace(cluster.config, cluster="other", nodes=nodes)
         await cluster.start(stranger, config=other)
-        status = cluster.nodes[stranger].peers_status
+        status = cluster.nodes[stranger].status.peers_status
         await async_until(
             lambda: all("belongs to another cluster" in link["why"] for link in status().values()), "the refusal"
         )
         assert not any(link["up"] for link in status().values())
-        assert cluster.nodes[stranger].leader is None
+        assert cluster.nodes[stranger].status.leader is None
         node = next(node for name, node in cluster.nodes.items() if name != stranger)
-        assert not node.peers_status()[stranger]["up"]
+        assert not node.status.peers_status()[stranger]["up"]
         assert isinstance(await cluster.decide(next(n for n in cluster.nodes if n != stranger)), DecideResult)
 
     run(tmp_path, test)
@@ -685,7 +693,7 @@ def test_node_with_other_cluster_id_is_refused(tmp_path: Path) -> None:
         (tmp_path / stranger).rename(tmp_path / "moved-away")
         await cluster.start(stranger)
         cluster.nodes[stranger].ledger[ClusterIdTable].cluster = "ffffffffffffffff"
-        status = cluster.nodes[stranger].peers_status
+        status = cluster.nodes[stranger].status.peers_status
         await async_until(lambda: any("another cluster" in link["why"] for link in status().values()), "the refusal")
 
     run(tmp_path, test)
@@ -733,11 +741,11 @@ def test_second_snapshot_does_not_disturb_install(tmp_path: Path) -> None:
         leader = await cluster.leader()
         behind, other = await cluster.followers()
         await cluster.agreed()
-        last = cluster.nodes[behind].position().log_last
+        last = cluster.nodes[behind].status.position().log_last
         await cluster.stop(behind)
         for _ in range(12):
             await cluster.decided(leader)
-        await async_until(lambda: cluster.nodes[leader].position().log_first > last, "the log to be cut")
+        await async_until(lambda: cluster.nodes[leader].status.position().log_first > last, "the log to be cut")
         runner = HeldRunner()
         await cluster.start(behind, runner=runner)
         node = cluster.nodes[behind]
@@ -750,12 +758,14 @@ def test_second_snapshot_does_not_disturb_install(tmp_path: Path) -> None:
         path = tmp_path / behind / "copy-incoming.tmp"
         copy = path.read_bytes()
         with pytest.raises(Unavailable, match="already"):
-            node.on_snapshot_request(cluster.config.node_id(other), "copy_begin", [99, 1, 1, 1, 1], lambda _: None)
+            node.inbox.on_snapshot_request(
+                cluster.config.node_id(other), "copy_begin", [99, 1, 1, 1, 1], lambda _: None
+            )
         assert path.read_bytes() == copy
         runner.held = False
         runner.release()
         await cluster.agreed()
-        assert node.position().log_first > last
+        assert node.status.position().log_first > last
         assert cluster.halted == []
 
     run(tmp_path, test, bounds=NodeBounds(log_tail_entries=2, log_compact_slack=2))
@@ -768,10 +778,10 @@ def test_snapshot_from_stale_leader_is_refused(tmp_path: Path) -> None:
         node, sender = cluster.nodes[follower], cluster.config.node_id(leader)
         before = node.applied_index
         answers: list[Any] = []
-        node.on_snapshot_request(sender, "copy_begin", [node.term, 9, 0, 2, 1], answers.append)
+        node.inbox.on_snapshot_request(sender, "copy_begin", [node.term, 9, 0, 2, 1], answers.append)
         with pytest.raises(Unavailable, match="a former leader"):
-            node.on_snapshot_request(sender, "copy_begin", [node.term - 1, 9, 0, 1, 1], answers.append)
-        node.on_snapshot_request(sender, "copy_chunk", [0, b"x"], answers.append)  # that of the leader goes on
+            node.inbox.on_snapshot_request(sender, "copy_begin", [node.term - 1, 9, 0, 1, 1], answers.append)
+        node.inbox.on_snapshot_request(sender, "copy_chunk", [0, b"x"], answers.append)  # that of the leader goes on
         assert answers == [True, True]
         assert node.applied_index == before
 
@@ -787,7 +797,7 @@ def send_fake_snapshot(cluster: Cluster, receiver: str, sender: str, index: int,
         ("copy_end", []),
     ]
     for step, params in steps:
-        node.on_snapshot_request(cluster.config.node_id(sender), step, params, answers.append)
+        node.inbox.on_snapshot_request(cluster.config.node_id(sender), step, params, answers.append)
 
 
 def test_redundant_snapshot_is_dropped(tmp_path: Path) -> None:
@@ -884,9 +894,9 @@ def test_out_of_order_snapshot_transfer_is_refused(steps: list[tuple[str, list[A
         follower = (await cluster.followers())[0]
         node, sender = cluster.nodes[follower], cluster.config.node_id(leader)
         for step, params in steps[:-1]:
-            node.on_snapshot_request(sender, step, params, lambda _: None)
+            node.inbox.on_snapshot_request(sender, step, params, lambda _: None)
         with pytest.raises(RemoteProtocolError):
-            node.on_snapshot_request(sender, *steps[-1], lambda _: None)
+            node.inbox.on_snapshot_request(sender, *steps[-1], lambda _: None)
         assert list((tmp_path / follower).glob("*.tmp")) == []
         assert isinstance(await cluster.decide(follower), DecideResult)
 
@@ -898,7 +908,7 @@ def test_out_of_order_snapshot_transfer_is_refused(steps: list[tuple[str, list[A
 
 async def send_as(cluster: Cluster, sender: str, receiver: str, said: list[Any]) -> bytes:
     """Send data to ``receiver`` with the identity of ``sender``, and return its output until it disconnects."""
-    details = cluster.nodes[sender]._peers.build_hello_fields(NodeName(receiver))
+    details = cluster.nodes[sender].peers.build_hello_fields(NodeName(receiver))
     address = cluster.config.node(receiver).peer
     reader, writer = await asyncio.open_connection(address.host, address.port)
     for message in ([0, 1, "hello", [1, "peer", details]], said):
@@ -929,7 +939,7 @@ def test_malformed_message_closes_only_its_connection(
         await send_as(cluster, leader, follower, said)
         await async_until(lambda: why in caplog.text, "the line in the log")
         assert isinstance(await cluster.decide(follower), DecideResult)
-        assert cluster.nodes[follower].peers_status()[leader]["up"]
+        assert cluster.nodes[follower].status.peers_status()[leader]["up"]
         assert cluster.halted == []
 
     run(tmp_path, test)
@@ -943,7 +953,7 @@ def test_clock_in_invalid_message_is_ignored(tmp_path: Path) -> None:
         def believe(name: NodeName, at: float, showed_ms: int) -> None:
             believed.append(showed_ms)
 
-        cluster.nodes[follower]._peers._clocks.record = believe  # type: ignore[method-assign]
+        cluster.nodes[follower].peers._clocks.record = believe  # type: ignore[method-assign]
         lie_ms = time.time_ns() // 1_000_000 + 172_800_000
         of_no_election = [2, 1 << 60, 1, False, True]  # in the right form, of a term that no election can have reached
         await send_as(cluster, leader, follower, [2, "raft", [[of_no_election], lie_ms]])
@@ -985,9 +995,9 @@ def test_hello_of_non_peer_is_refused_with_reason(role: str, change: dict[str, A
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         follower = (await cluster.followers())[0]
-        details = {**cluster.nodes[leader]._peers.build_hello_fields(NodeName(follower)), **change}
+        details = {**cluster.nodes[leader].peers.build_hello_fields(NodeName(follower)), **change}
         if "boot" in change:
-            details["boot"] = cluster.nodes[follower]._peers._boot
+            details["boot"] = cluster.nodes[follower].peers._boot
         address = cluster.config.node(follower).peer
         reader, writer = await asyncio.open_connection(address.host, address.port)
         body = msgpack.packb([0, 1, "hello", [1, role, details]])
@@ -1011,6 +1021,6 @@ def test_member_reported_by_peer_is_dialed(tmp_path: Path) -> None:
             NodeName("n9"), "9" * 32, f"127.0.0.1:{CLOSED_PORT}", "127.0.0.1:1"
         )
         node._on_identities_changed()
-        await async_until(lambda: "n9" in node._peers.link_errors(), "the new connection")
+        await async_until(lambda: "n9" in node.peers.link_errors(), "the new connection")
 
     run(tmp_path, test)

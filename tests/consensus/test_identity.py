@@ -350,7 +350,7 @@ def run(directory: Path, test: Test, nodes: int = 3, bounds: NodeBounds = NodeBo
 
 
 def awaited(cluster: Cluster, name: str) -> set[str]:
-    return {peer for peer, link in cluster.nodes[name].peers_status().items() if link["awaited"]}
+    return {peer for peer, link in cluster.nodes[name].status.peers_status().items() if link["awaited"]}
 
 
 def test_bootstrap_needs_all_nodes_but_restart_needs_only_majority(tmp_path: Path) -> None:
@@ -359,7 +359,7 @@ def test_bootstrap_needs_all_nodes_but_restart_needs_only_majority(tmp_path: Pat
         await async_until(lambda: awaited(cluster, "n1") == awaited(cluster, "n2") == {"n3"}, "n1 and n2 to meet")
         waiting = cluster.decide("n1", wait=0.3)
         assert isinstance(await waiting, Unavailable)
-        assert [node.position().role for node in cluster.nodes.values()] == ["waiting", "waiting"]
+        assert [node.status.position().role for node in cluster.nodes.values()] == ["waiting", "waiting"]
         await cluster.start("n3")
         await cluster.decided(await cluster.leader())
         await cluster.agreed()
@@ -412,20 +412,22 @@ def test_members_survive_restart_compaction_and_snapshot(
         leader = await cluster.leader()
         wiped, behind, *_ = await cluster.followers()
         await cluster.agreed()
-        last = cluster.nodes[behind].position().log_last
+        last = cluster.nodes[behind].status.position().log_last
         await cluster.stop(behind)
         await cluster.wipe(wiped)
         await cluster.replace(wiped)
         await async_until(
-            lambda: cluster.nodes[wiped].position().role == "follower",
+            lambda: cluster.nodes[wiped].status.position().role == "follower",
             "it to vote, though one that is down has not met it",
         )
         for _ in range(12):
             await cluster.decided(leader)
-        await async_until(lambda: cluster.nodes[leader].position().log_first > last + 1, "the log to be cut")
+        await async_until(lambda: cluster.nodes[leader].status.position().log_first > last + 1, "the log to be cut")
         await cluster.start(behind)
         await cluster.agreed()
-        assert cluster.nodes[behind].position().log_first > last, "it learned the members by the log, not by a copy"
+        assert cluster.nodes[behind].status.position().log_first > last, (
+            "it learned the members by the log, not by a copy"
+        )
         members = cluster.nodes[leader].ledger.members
         await cluster.stop()
         await cluster.start()
@@ -472,11 +474,13 @@ def test_removed_node_is_disconnected_immediately(tmp_path: Path) -> None:
         await cluster.agreed()
         await cluster.change("remove", removed)
         for one in (leader, other):
-            await async_until(lambda one=one: removed not in cluster.nodes[one].peers_status(), "the end of the link")
+            await async_until(
+                lambda one=one: removed not in cluster.nodes[one].status.peers_status(), "the end of the link"
+            )
             await async_until(lambda one=one: not cluster.link(removed, one)["up"], "the end of the other link")
-        last = cluster.nodes[removed].position().log_last
+        last = cluster.nodes[removed].status.position().log_last
         txid = await cluster.decided(leader)
-        assert cluster.nodes[removed].position().log_last == last
+        assert cluster.nodes[removed].status.position().log_last == last
         assert cluster.nodes[removed].ledger.state(txid) is State.UNDECIDED
         await async_until(lambda: "is no longer a member" in cluster.link(removed, other)["why"], "the reason")
 
@@ -520,7 +524,9 @@ def test_two_wiped_nodes_of_five_rejoin_one_at_a_time(tmp_path: Path) -> None:
         await cluster.wipe(other)
         for wiped in (one, other):
             await cluster.replace(wiped)
-            await async_until(lambda wiped=wiped: cluster.nodes[wiped].position().role == "follower", "it to vote")
+            await async_until(
+                lambda wiped=wiped: cluster.nodes[wiped].status.position().role == "follower", "it to vote"
+            )
         await cluster.agreed()
         assert {node.ledger.state(txid) for node in cluster.nodes.values()} == {State.COMMITTED}
 
@@ -553,7 +559,7 @@ def test_duplicate_process_is_refused_while_first_responds(tmp_path: Path) -> No
                     lambda one=one: "two processes use the data" in second.link(copied, one)["why"], "the refusal"
                 )
             await cluster.decided(copied)
-            assert not any(link["up"] for link in second.nodes[copied].peers_status().values())
+            assert not any(link["up"] for link in second.nodes[copied].status.peers_status().values())
 
     run(tmp_path, test)
 

@@ -9,8 +9,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from raftcoord.consensus.consensus import RaftStatus
+from raftcoord.consensus.founding import Founding
 from raftcoord.consensus.identity import MemberAddresses
+from raftcoord.consensus.listeners import ChangeListeners
+from raftcoord.consensus.status import ConsensusStatus, RaftStatus
 from raftcoord.core.commands import decode_entry_header, encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, make_own_release
@@ -61,7 +63,7 @@ class Log:
         self.leader = leader
         self.term += 1
         for node in self.nodes:
-            for listener in node.on_leader_change:
+            for listener in node.listeners.on_leader_change:
                 listener()
 
 
@@ -87,16 +89,15 @@ class LocalConsensus:
         self.changes: list[tuple[str, NodeName]] = []
         self.changed: Members | RaftcoordError = Unavailable("nobody leads")
         self.waiting: list[tuple[Command | None, Callable[[int], None]]] = []
-        self.on_leader_change: list[Callable[[], None]] = []
-        self.on_members_change: list[Callable[[], None]] = []
-        self.on_bound: list[Callable[[], None]] = []
-        self.on_keys_change: list[Callable[[], None]] = []
+        self.listeners = ChangeListeners(self.ledger)
+        self.status = cast("ConsensusStatus", self)  # this object also has the methods of these two parts
+        self.founding = cast("Founding", self)
         self.events = Observers(time.monotonic)
         self._answers: dict[int, Callable[[Result | None], None]] = {}
 
     async def start(self) -> None:
         """Notify the listeners of the current leader."""
-        for listener in (*self.on_keys_change, *self.on_leader_change):
+        for listener in (*self.listeners.on_keys_change, *self.listeners.on_leader_change):
             listener()
 
     async def leave(self, patience_s: float) -> None:
@@ -136,13 +137,13 @@ class LocalConsensus:
         term, command = self.log.entries[index - 1]
         return term, () if command is None else (command,)
 
-    awaits_founding = False
+    is_held = False
     is_corrupt = False
     disk_hang_s = 0.0
     sync_s = 0.0
     recent_elections = 0
 
-    def allow_founding(self) -> None:
+    def allow(self) -> None:
         pass
 
     def peers_status(self) -> dict[NodeName, dict[str, Any]]:
@@ -260,10 +261,10 @@ class LocalConsensus:
             result = None if command is None else self.ledger.apply(command, term, index)
             self.applied_index, self.applied_term = index, term
             if self.ledger.participants is not bound:
-                for rebound in self.on_bound:
+                for rebound in self.listeners.on_bound:
                     rebound()
             if (self.ledger.version, self.ledger.ticket_keys) != keys:
-                for listener in self.on_keys_change:
+                for listener in self.listeners.on_keys_change:
                     listener()
             answer = self._answers.pop(index, None)
             if answer is not None:

@@ -191,7 +191,7 @@ def test_node_survives_peer_input_or_halts_as_documented(
                 for saying in [*first, *sayings] if conn is not None else ():
                     await say(conn, halted, *saying)
             await asyncio.sleep(3)
-            event(f"{node.position().role}, {node.position().log_last - 1} entries")
+            event(f"{node.status.position().role}, {node.status.position().log_last - 1} entries")
             if not halted:
                 assert await greeted(told({**GOOD, "cluster": node.ledger.cluster}, ours)) is not None
             await node.stop()

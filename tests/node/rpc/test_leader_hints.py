@@ -47,7 +47,7 @@ def test_only_subscribers_are_notified_of_new_leader() -> None:
             await async_until(lambda: len(follower.told) == 2)
             assert follower.told == [["", 0, False], ["n2", 3, False]]
             assert older.told == []
-            assert n1.node.consensus.leader == "n2"
+            assert n1.node.consensus.status.leader == "n2"
 
     asyncio.run(main())
 

@@ -39,7 +39,7 @@ class Issuer:
 
     def kill(self) -> None:
         self.timers.close()
-        self.replica.on_keys_change.clear()
+        self.replica.listeners.on_keys_change.clear()
 
     async def restart(self) -> None:
         self.kill()

@@ -67,7 +67,7 @@ def deciding(name: str, rule: Any) -> None:
 def _decision(txid: Any, proposal: Any, replica: Any) -> Decision:
     """Build a decision that the ledger has not recorded."""
     verdict, branches = proposal.verdict, proposal.branches
-    at = (0, 0) if replica is None else (replica.term, replica.position().log_last)
+    at = (0, 0) if replica is None else (replica.term, replica.status.position().log_last)
     return Decision(txid, verdict, branches, branches, proposal.reason, proposal.branch, 0, *at)
 
 
