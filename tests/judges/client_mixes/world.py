@@ -106,7 +106,7 @@ class _World:
         self._loop = loop
         self._rng = rng
         self._endpoints = {
-            name: RpcEndpoint(_Participant(each, loop, rng), NodeBounds.prepares_open_max, reads_client_tags=True)
+            name: RpcEndpoint(_Participant(each, loop, rng), NodeBounds.prepares_open_max)
             for name, each in mix.services.items()
         }
         self._methods = {SUBMIT.method: OperationHandler(SUBMIT, self._coordinate)}

@@ -153,7 +153,7 @@ def is_a_yes(answer: Any) -> bool:
 async def join(served: Served, bank: Branch, instance: str, tracks_voters: bool) -> Connection:
     details: dict[str, Any] = {"name": bank.name, "instance": instance}
     if tracks_voters:
-        details |= {voters.TRACKS_VOTERS: True, STORE_STATE: True, "identity": bank.name.encode().hex().zfill(32)}
+        details |= {voters.TRACKS_VOTERS: True, "identity": bank.name.encode().hex().zfill(32)}
         with suppress(Unavailable):  # the first hello only registers the identity
             conn, _ = await dial(served, bank, "participant", details)
             return conn

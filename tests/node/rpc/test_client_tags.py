@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from raftcoord.api.messages.client_tags import READS_CLIENT_TAGS
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc import codes
 from raftcoord.rpc.connection import Connection
@@ -30,9 +29,8 @@ ARGUMENTS = {
 class RecordingBank(Bank):
     """Records the parameters that follow each prepare's timeout."""
 
-    def __init__(self, *, reads_tags: bool = True) -> None:
+    def __init__(self) -> None:
         super().__init__("bank")
-        self.hello = {READS_CLIENT_TAGS: True} if reads_tags else {}
         self.origins: list[list[Any]] = []
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
@@ -70,16 +68,6 @@ async def test_identity_has_one_tag_at_every_node(tmp_path: Path) -> None:
             await Caller(conn).submit(new_txid(), "bank")
         first, second, third = bank.origins
         assert first == second != third
-
-
-async def test_participant_of_previous_release_gets_no_tag() -> None:
-    async with serving_one() as served:
-        bank = RecordingBank(reads_tags=False)
-        await bank.join(served)
-        caller = await Caller.of(served)
-        for method in "submit", "call":
-            await caller.ask(method, new_txid(), *ARGUMENTS[method])
-        assert bank.origins == [[], [True]]
 
 
 async def test_full_participant_still_accepts_client_with_few_requests() -> None:
