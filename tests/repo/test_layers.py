@@ -50,7 +50,7 @@ FOLDERS = {
     "client": "transport",
     "integrations": "shared",
     "node": "timers shutdown access ledger participants locks transactions handlers rpc node http",
-    "tools": "database_servers history drills sim lab bench demos",
+    "tools": "database_servers django_services history drills sim lab bench demos",
     "raftcoord_cli": "terminal",
 }
 """Within a package, a folder or file imports only those to its left. The unnamed ones share the last place."""

@@ -14,7 +14,7 @@ import pytest
 import raftcoord
 from tests.support.new_process import NewProcess
 
-NEED_DJANGO = ("raftcoord.django.", "raftcoord.tools.drills.traffic.")
+NEED_DJANGO = ("raftcoord.django.", "raftcoord.tools.django_services.views")
 """These modules can be imported only in a Django project."""
 
 
