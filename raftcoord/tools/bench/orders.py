@@ -1,6 +1,5 @@
 """``bench orders``: orders with a key, a step and a task, alternating with the same orders in hand-written SQL."""
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -9,8 +8,9 @@ from typing import Final
 
 from raftcoord.databases.session import execute
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.tools.bench.databases import RoundResult, Throughput, aggregate_rounds
-from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, WARM_UP_S, BenchOptions, BenchReport
+from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, WARM_UP_S, BenchOptions, BenchReport, check_interrupt
+from raftcoord.tools.bench.processes import spread_threads
+from raftcoord.tools.bench.rounds import RoundResult, Throughput, compare_rounds, run_alternately
 from raftcoord.tools.bench.shops import CHARGE_FIRST, DISTINCT, STOCK_FIRST, ShopDatabase, run_on_databases
 from raftcoord.tools.bench.transfer_process import COORDINATED, PLAIN
 from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, cpu_time_between, node_pids
@@ -92,7 +92,7 @@ class _BuyerProcesses:
         while sum(shop.call("started") for shop in self._shops) < self.placed:
             if perf_counter() > ended_s + STALL_TIMEOUT_S + seconds:
                 raise Unavailable("the tasks do not keep up with the orders; measure with fewer --workers")
-            self._site.sleep(0.02)
+            check_interrupt(self._site.stop, 0.02)
         ran_s = max(ended_s, perf_counter() - _TASK_GRACE_S) - began_s
         return RoundResult(took_ms, ran_s, cpu_time_between(cpu_before_s, self._meter.read()))
 
@@ -100,18 +100,15 @@ class _BuyerProcesses:
 def _compare_variants(
     site: ShopDatabase, options: BenchOptions, workers: int, provider_ms: float, case: str
 ) -> OrderRates:
-    processes = min(workers, options.processes or os.cpu_count() or 1)
-    threads = [workers // processes + (number < workers % processes) for number in range(processes)]
+    threads = spread_threads(workers, options.processes)
     rounds = max(1, round(options.seconds / max(1.0, provider_ms / 50)))  # fit 20 sequential calls into a round
     execute(site.session, "DELETE FROM orders", "UPDATE items SET sold = 0 WHERE sold > 0")
     with ExitStack() as stack:
         plain, ours = (_BuyerProcesses(stack, site, kind, threads) for kind in (PLAIN, COORDINATED))
-        turns: dict[_BuyerProcesses, list[RoundResult]] = {plain: [], ours: []}
-        for buyers in turns:
+        for buyers in (plain, ours):
             buyers.run_round(min(WARM_UP_S, options.seconds), 0, DISTINCT)
-        for number in range(rounds):
-            for buyers in (ours, plain) if number % 2 else (plain, ours):
-                turns[buyers].append(buyers.run_round(options.seconds / rounds, provider_ms, case))
+        seconds = options.seconds / rounds
+        results = run_alternately(rounds, plain, ours, lambda buyers: buyers.run_round(seconds, provider_ms, case))
     counts = "SELECT (SELECT count(*) FROM orders), sum(sold) FROM items"
     ((stored, sold),) = execute(site.session, counts, reads=True).rows
     if not stored == sold == plain.placed + ours.placed:
@@ -119,9 +116,5 @@ def _compare_variants(
             "the orders in the database differ from the orders that were counted. This is a bug in raftcoord; please "
             "report it"
         )
-    single = [own.rate_per_s / other.rate_per_s for own, other in zip(turns[ours], turns[plain], strict=True)]
-    rates = aggregate_rounds(turns[plain]), aggregate_rounds(turns[ours])
-    ratios = rates[1].rate_per_s / rates[0].rate_per_s, min(single), max(single)
-    return OrderRates(
-        site.name, case, workers, provider_ms, *rates, *ratios, ours.failed, ours.refunds, site.round_trip_ms
-    )
+    compared = compare_rounds(*results)
+    return OrderRates(site.name, case, workers, provider_ms, *compared, ours.failed, ours.refunds, site.round_trip_ms)

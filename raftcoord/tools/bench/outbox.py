@@ -2,7 +2,6 @@
 
 import secrets
 import shutil
-import socket
 import subprocess
 import tempfile
 import threading
@@ -16,7 +15,6 @@ from statistics import median
 from typing import Final
 
 from raftcoord.databases import drivers
-from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import OutboxBounds
@@ -27,10 +25,11 @@ from raftcoord.outbox.relay import OutboxRelay
 from raftcoord.outbox.targets.common import format_error
 from raftcoord.outbox.targets.urls import NO_DURABILITY_CHECK, BrokerUrl
 from raftcoord.processes.local_process import wait_until
-from raftcoord.processes.ports import find_free_ports
+from raftcoord.processes.ports import find_free_ports, is_listening
 from raftcoord.tools.bench.measurement import BenchReport
 from raftcoord.tools.bench.plain_senders import SENDERS_BY_SCHEME, Send
-from raftcoord.tools.database_servers import DatabaseServer, _die_with_parent
+from raftcoord.tools.bench.processes import start_server
+from raftcoord.tools.database_servers import _die_with_parent
 
 MESSAGES_MAX: Final = 1_000_000
 _BODY_BYTES: Final = 200
@@ -82,12 +81,7 @@ def bench_outbox(
         raise ConfigError("no broker was found: install redis-server or nats-server and its client, or use --to URL")
     results = []
     with ExitStack() as stack:
-        try:
-            server = DatabaseServer("postgresql", durable=True)
-        except ServerNotInstalled as error:
-            raise ConfigError(str(error)) from None
-        stack.callback(server.stop)
-        server.start()
+        server = start_server(stack, "postgresql")
         backlog = _OutboxBacklog(server.url(), stack.enter_context(closing(drivers.connect(server.url()))))
         for target in targets or [stack.enter_context(_temporary_broker(scheme)) for scheme in installed]:
             for count in messages:
@@ -202,11 +196,6 @@ class _OutboxBacklog:
 def _temporary_broker(scheme: str) -> Iterator[str]:
     """Run a temporary Redis or NATS server on a free loopback port, and yield its URL."""
     (port,) = find_free_ports(1)
-
-    def is_listening() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
     with (
         tempfile.TemporaryDirectory(prefix="raftcoord-bench-") as directory,
         subprocess.Popen(
@@ -219,7 +208,7 @@ def _temporary_broker(scheme: str) -> Iterator[str]:
         ) as process,
     ):
         try:
-            if not wait_until(is_listening, _TIMEOUT_S):
+            if not wait_until(partial(is_listening, "127.0.0.1", port), _TIMEOUT_S):
                 raise Unavailable(f"{_SERVERS[scheme][0]} has not started: start a broker yourself, and use --to URL")
             yield f"{scheme}://127.0.0.1:{port}"
         finally:

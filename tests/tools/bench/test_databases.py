@@ -15,8 +15,9 @@ from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.protocols import Statement
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.bench import databases as bench_databases
-from raftcoord.tools.bench.databases import Bank, Comparison, Throughput
+from raftcoord.tools.bench.databases import Bank, Comparison
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport
+from raftcoord.tools.bench.rounds import Throughput
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 
@@ -30,8 +31,8 @@ def temp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture(scope="module")
 def bank() -> Iterator[Bank]:
-    with contextlib.closing(Bank("postgresql", "first")) as made:
-        yield made
+    with contextlib.ExitStack() as stack:
+        yield Bank(stack, "postgresql", "first")
 
 
 @pytest.mark.nightly
@@ -94,7 +95,7 @@ def test_missing_server_error_gives_install_command(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(DatabaseServer, "__init__", absent)
     with pytest.raises(ConfigError, match=r"apt-get install postgresql.*--pairs"):
-        Bank("postgresql", "first")
+        Bank(contextlib.ExitStack(), "postgresql", "first")
 
 
 @pytest.mark.parametrize(
