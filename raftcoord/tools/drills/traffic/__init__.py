@@ -1,1 +1,5 @@
-"""A drill that sends orders to joined services at a fixed rate, and counts those that fail during everyday events."""
+"""The drill ``databases-services``, which counts the orders that fail during everyday events.
+
+It runs the Django services behind nginx, and sends them orders at a fixed rate. The deployment, the customers, the
+events and the audit belong here.
+"""
