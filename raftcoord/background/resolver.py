@@ -21,7 +21,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.limits import ResolverBounds
 from raftcoord.processes import daemon
 from raftcoord.resolver.resource import Resource
-from raftcoord.resolver.sweep import SweepReport
+from raftcoord.resolver.results import SweepReport
 from raftcoord.resolver.threads import run_resolvers, send_report
 from raftcoord.tls.keyring import require_credentials_file
 from raftcoord.tls.principals import Principal, Role

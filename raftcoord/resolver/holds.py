@@ -1,7 +1,5 @@
 """Decides when it is safe to finish a branch that is bound to its session, as in MariaDB.
 
-This module uses no I/O, clock or randomness.
-
 If another session ends such a branch while its own session is closing or was reset, the server reports success but
 keeps the transaction, unlisted and with its locks, until it restarts. So the resolver waits for three things,
 in this order:
@@ -14,15 +12,27 @@ If a branch was prepared without a lock, only an attempt shows that its session 
 that were listed at the time, and the next attempt waits until one of them has ended.
 """
 
+import logging
 import math
+from typing import Final
 
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.protocols import HoldingSessions
+from raftcoord.databases.protocols import HoldingSessions, SqlError
 from raftcoord.limits import ResolverBounds
+from raftcoord.resolver.context import SweepContext
+from raftcoord.resolver.results import SweepRecorder
+from raftcoord.resolver.rules import Act, TrackedBranch
+
+log: Final = logging.getLogger("raftcoord.resolver")
+
+STUCK_MESSAGE: Final = (
+    "still prepared after an attempt to {0} it: the session that prepared it may still be open; close that session"
+)
+_HELD_MESSAGE: Final = "decided, but connection {0} still holds it, and {1}; end it with: KILL CONNECTION {0}"
 
 
 class HolderTracker:
-    """Tracks which database session holds a prepared branch.
+    """Tracks which database session holds a prepared branch. Uses no I/O, clock or randomness.
 
     A tracker is valid only for the lifetime of one resolver connection. All times are in seconds.
     """
@@ -80,3 +90,64 @@ class HolderTracker:
         if not self._had_lock:
             self._suspects, self._tried_at = self._suspects or holders.sessions, now
         return bool(self._suspects)
+
+
+class BranchHolders:
+    """Waits for the sessions that hold the resource's prepared branches, and ends those that take too long."""
+
+    def __init__(self, context: SweepContext, recorder: SweepRecorder) -> None:
+        self._context = context
+        self._session = context.session
+        self._recorder = recorder
+        self._holders: HoldingSessions | None = None
+        self._holds: dict[Gid, HolderTracker] = {}
+        """Holds are tracked per connection, because a restarted server reuses session ids."""
+
+    def update(self, prepared: list[Gid]) -> None:
+        self._holders = self._session.run(self._session.dialect.read_holders(prepared)) if prepared else None
+        if self._holders is None:
+            self._holds = {}
+            return
+        self._holds = {gid: self._holds.get(gid) or HolderTracker(self._context.bounds) for gid in prepared}
+        now = self._context.now()
+        for gid, hold in self._holds.items():
+            hold.observe(gid, self._holders, now)
+
+    def postpone_if_held(self, gid: Gid, act: Act, branch: TrackedBranch) -> bool:
+        """Postpone a decided branch if its original session may still hold it. Return whether it was postponed.
+
+        If the branch has been held for too long, also try to terminate that session.
+        """
+        hold = self._holds.get(gid)
+        if hold is None or not (wait_s := hold.wait_s(self._context.now())):
+            return False
+        if hold.is_overdue(self._context.now()):
+            branch.reason = self._kill_holding_session(gid, act, hold)
+            wait_s = min(wait_s, self._context.bounds.settle_ms / 1000)
+        self._recorder.postpone(gid, branch, wait_s)
+        return True
+
+    def postpone_after_failure(self, gid: Gid) -> bool:
+        """Postpone a branch that stayed prepared, if an unknown session may hold it. Return whether one may."""
+        if not self._holders or not self._holds[gid].record_failed_attempt(self._holders, self._context.now()):
+            return False
+        self._recorder.schedule_recheck(gid, self._holds[gid].wait_s(self._context.now()))
+        return True
+
+    def _kill_holding_session(self, gid: Gid, act: Act, hold: HolderTracker) -> str:
+        """Terminate the session that holds the branch. Return "" on success, otherwise the reason."""
+        assert self._holders is not None
+        if hold.session is None:
+            return STUCK_MESSAGE.format(act.value)
+        if hold.session in self._holders.busy:  # it may be committing the branch
+            return _HELD_MESSAGE.format(hold.session, "is executing a statement")
+        try:
+            self._session.run(self._session.dialect.kill_holder(gid, hold.session, is_locked=hold.is_locked))
+        except SqlError as error:
+            return _HELD_MESSAGE.format(
+                hold.session, f"the resolver may not end it: {self._session.database.format_error(error)}"
+            )
+        log.warning(
+            "%s: ended connection %d, which still held the decided branch %s", self._context.name, hold.session, gid
+        )
+        return ""

@@ -7,7 +7,7 @@ from typing import Any
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
-from raftcoord.resolver.sweep import SweepReport
+from raftcoord.resolver.results import SweepReport
 from raftcoord.types import Branch
 from tests.databases.banks import Bank
 from tests.support.until import Stopwatch

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from raftcoord import Client, limits, testing
-from raftcoord._internal.env import wall_ms
+from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord.api.answers import FinishedSpan
 from raftcoord.databases import drivers, fences
 from raftcoord.databases.resource_config import ResourceConfig
@@ -219,7 +219,9 @@ def test_deleting_markers_grows_with_the_traffic(
         with closing(drivers.connect(url)) as session:
             session.run(session.dialect.create_marker_table())
         config = ResourceConfig.from_url("aged", url)
-        with closing(Resource(config, frozenset([config.name]), client, safety_s=60)) as resource:
+        skipped_s = 0
+        resource = Resource(config, frozenset([config.name]), client, safety_s=60, now=lambda: monotonic() + skipped_s)
+        with closing(resource):
             assert resource.look() is not None
             sweep = resource._ensure_connected()
             session = sweep._session
@@ -238,8 +240,7 @@ def test_deleting_markers_grows_with_the_traffic(
             }
             assert count_rows(session, table) == kept
             add_markers(session, 1, 1)  # as if it was skipped during another resolver's deletion
-            later = sweep._now() + 3_601
-            sweep._now = lambda: later
+            skipped_s = 3_601
             forget(sweep, 3)
             assert count_rows(session, table) == kept
         return counts

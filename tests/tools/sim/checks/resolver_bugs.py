@@ -11,7 +11,9 @@ from raftcoord.databases.postgresql.dialect import PostgreSql
 from raftcoord.databases.protocols import BranchStatus, SqlError, Statement
 from raftcoord.errors import Declined, InDoubt
 from raftcoord.node.handlers.decisions import DecideHandler
-from raftcoord.resolver.sweep import Sweep
+from raftcoord.resolver.holds import BranchHolders
+from raftcoord.resolver.open_decisions import OpenDecisions
+from raftcoord.resolver.prepared import PreparedBranches
 from raftcoord.types import Answer, Outcome, State
 from tests.consensus.injected_bugs import Plant, replacing
 
@@ -26,44 +28,50 @@ def plant(name: str, *replaced: tuple[Any, str, Any]) -> None:
 
 
 def _not_decided_is_aborted(self: Any, gid: Gid, *, final: bool) -> Answer:
-    answer: Answer = self._ledger.status(gid.txid)
+    answer: Answer = self._context.ledger.status(gid.txid)
     return replace(answer, state=State.ABORTED) if final and answer.state is State.UNDECIDED else answer
 
 
-plant("the resolver takes absence for an abort", (Sweep, "_fetch_outcome", _not_decided_is_aborted))
+plant("the resolver takes absence for an abort", (PreparedBranches, "_fetch_outcome", _not_decided_is_aborted))
 
 
 def _old_is_aborted(self: Any, gid: Gid, *, final: bool) -> Answer:
     return Answer(gid.txid, State.ABORTED, "it is old", 0, 0) if final else _ask(self, gid, final=False)
 
 
-_ask = Sweep._fetch_outcome
-plant("the resolver rolls back by age, unasked", (Sweep, "_fetch_outcome", _old_is_aborted))
+_ask = PreparedBranches._fetch_outcome
+plant("the resolver rolls back by age, unasked", (PreparedBranches, "_fetch_outcome", _old_is_aborted))
 
 _LONG_MS: Final = 30_000
 
 
 def _abort_by_local_clock(self: Any, gid: Gid, *, final: bool) -> Answer:
-    old = self._ledger._client._settings.env.wall_ms() - gid.txid.ms > _LONG_MS
+    old = self._context.ledger._client._settings.env.wall_ms() - gid.txid.ms > _LONG_MS
     return Answer(gid.txid, State.ABORTED, "it is old", 0, 0) if old else _ask(self, gid, final=final)
 
 
-plant("the resolver rolls back what is old by its clock", (Sweep, "_fetch_outcome", _abort_by_local_clock))
+plant("the resolver rolls back what is old by its clock", (PreparedBranches, "_fetch_outcome", _abort_by_local_clock))
 
 
 def _resolve_without_branch(self: Any, gid: Gid, *, final: bool) -> Answer:
-    answer: Answer = self._ledger.resolve(gid.txid) if final else self._ledger.status(gid.txid)
+    answer: Answer = self._context.ledger.resolve(gid.txid) if final else self._context.ledger.status(gid.txid)
     return answer
 
 
-plant("the resolver asks for the transaction, not for the branch", (Sweep, "_fetch_outcome", _resolve_without_branch))
+plant(
+    "the resolver asks for the transaction, not for the branch",
+    (PreparedBranches, "_fetch_outcome", _resolve_without_branch),
+)
 
 
 def _claim_foreign_branches(self: Any, each: Any) -> bool:
-    return bool(each.gid.branch == self._name and each.here)
+    return bool(each.gid.branch == self._context.name and each.here)
 
 
-plant("the resolver finishes branches of another cluster", (Sweep, "_is_responsible_for", _claim_foreign_branches))
+plant(
+    "the resolver finishes branches of another cluster",
+    (PreparedBranches, "_is_responsible_for", _claim_foreign_branches),
+)
 
 # -- what it believes -------------------------------------------------------------------------------------------------
 
@@ -79,8 +87,8 @@ def _unknown_is_done(self: Any, gid: Gid) -> Any:
 
 
 plant("1397 is taken for success", (MariaDb, "commit_prepared", _unknown_is_done))
-plant("the resolver ends a branch whose session exists", (Sweep, "_postpone_if_held", lambda *given: False))
-plant("nobody reads the open decisions", (Sweep, "_fetch_open_decisions", lambda self: iter(())))
+plant("the resolver ends a branch whose session exists", (BranchHolders, "postpone_if_held", lambda *given: False))
+plant("nobody reads the open decisions", (OpenDecisions, "fetch", lambda self, thorough: iter(())))
 
 
 # -- what a program does ----------------------------------------------------------------------------------------------
