@@ -79,7 +79,7 @@ def resolving(
         if metrics is not None:
             from raftcoord.telemetry.metrics import served
 
-            stack.enter_context(served(metrics, [resource.tally for resource, _ in resources]))
+            stack.enter_context(served(metrics, [resource.status.tally for resource, _ in resources]))
         with run_resolvers(resources, stop, checks_work=checks_work, hands_over=hands_over):
             yield [resource for resource, _ in resources]
 
@@ -120,7 +120,9 @@ def once(config: Config | Iterable[Config], *, safety_s: float | None = None) ->
             thread.join(max(0.0, deadline + _ONCE_GRACE_S - time.monotonic()))
         late = "it did not answer in time"
         return [
-            OnceResult(each.label, each.where, found.get(each.label), each.trouble if each.label in found else late)
+            OnceResult(
+                each.label, each.where, found.get(each.label), each.status.trouble if each.label in found else late
+            )
             for each, _ in resources
         ]
 

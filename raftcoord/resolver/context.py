@@ -8,6 +8,7 @@ from raftcoord.api.answers import DamagePage, NodeStatus, Row
 from raftcoord.api.operations import Operation
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import FailoverDetector
@@ -37,18 +38,28 @@ class ResolverLedger(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SweepContext:
-    """What the sweeps on one connection share. The database is that of the resource ``name``."""
+class ResolverSettings:
+    """The settings of one resource's resolver. ``Resource`` describes them."""
 
+    config: ResourceConfig
     name: str
+    label: str
     where: str
     """A description of the database, for messages."""
     resources: frozenset[str]
+    elsewhere: frozenset[str]
     ledger: ResolverLedger
     bounds: ResolverBounds
     safety_s: float
     now: Callable[[], float]
     chance: Callable[[], float]
+    wall_ms: Callable[[], int]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SweepContext(ResolverSettings):
+    """The settings, and what the sweeps on one connection share."""
+
     session: DriverSession
     cluster: str
     tracker: BranchTracker

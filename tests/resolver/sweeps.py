@@ -35,7 +35,7 @@ class ManualResolver:
 
     def look(self) -> SweepReport:
         seen = self.resource.look(thorough=True)
-        assert seen is not None, self.resource.trouble
+        assert seen is not None, self.resource.status.trouble
         self.total.add(seen)
         return seen
 

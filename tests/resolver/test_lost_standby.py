@@ -27,6 +27,6 @@ def test_resolver_leaves_one_session_and_resumes(replicated: Replicated, nodes: 
         for _ in range(3):
             resource.look()
         assert replicated.count_waiting() == 1
-        assert "synchronous standby" in resource.trouble
+        assert "synchronous standby" in resource.status.trouble
     until(lambda: resource.look(thorough=True) and not any(nodes.outstanding(gid.txid) for gid in gids))
-    assert (bank.prepared(), resource.trouble) == ([], "")
+    assert (bank.prepared(), resource.status.trouble) == ([], "")

@@ -223,7 +223,7 @@ def test_deleting_markers_grows_with_the_traffic(
         resource = Resource(config, frozenset([config.name]), client, safety_s=60, now=lambda: monotonic() + skipped_s)
         with closing(resource):
             assert resource.look() is not None
-            sweep = resource._ensure_connected()
+            sweep = resource._connection._ensure_connected()
             session = sweep._session
             table = session.dialect.marks
             add_markers(session, DELETED * scale, 1)
@@ -234,7 +234,7 @@ def test_deleting_markers_grows_with_the_traffic(
             analyze(session, table)
             forget(sweep, 2)
             counts = {
-                "start": count_reads(resource._ensure_owner_row, session),
+                "start": count_reads(resource._connection._ensure_owner_row, session),
                 "sweep": count_reads(partial(resource.look, thorough=True), session),
                 "delete": count_reads(partial(forget, sweep, 3), session),
             }

@@ -71,8 +71,8 @@ class Resolver(ExitStack):
         """Lose the connections and the memory now, and later the acknowledgement of the next handoff."""
 
         def carry_out(outcomes: Any) -> list[TxId]:
-            del resource.carry_out
-            resource.carry_out(outcomes)
+            del resource.outcomes.carry_out
+            resource.outcomes.carry_out(outcomes)
             resource.close()
             return []
 
@@ -80,7 +80,7 @@ class Resolver(ExitStack):
             self.close()
             self._start()
             resource = self.resource
-            vars(resource)["carry_out"] = carry_out
+            vars(resource.outcomes)["carry_out"] = carry_out
 
 
 class World(ExitStack):
