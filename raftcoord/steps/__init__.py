@@ -18,7 +18,8 @@ survives an abort or a crash. Its *claim* is inserted inside the transaction, so
 4. Clean-up copies the meaning of a committed claim into its intent, and only then deletes the claim. The checks in 2
    and 3 detect a claim that was deleted in the meantime.
 
-home/states.py has the states and transitions of these rows, and home/version_1.py handles rows with fewer columns.
+home/states.py has the states and transitions of these rows. In rows from version 1 of the tables, a migration leaves
+``source``, ``undo_ms`` and ``origin`` NULL.
 
 A restore can lose a claim. home/origin.py and jobs/restores.py detect that, and hold the step for an operator.
 
