@@ -9,8 +9,8 @@ import pytest
 
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.steps.home.states import Job, JobState, Stage, Transition
+from raftcoord.steps.jobs.backlog import PollFloor
 from raftcoord.steps.jobs.dispatcher import Dispatcher
-from raftcoord.steps.jobs.floor import PollFloor
 from raftcoord.steps.jobs.other_databases import SiblingDatabases
 from raftcoord.steps.jobs.runner import StepWorker
 from raftcoord.steps.jobs.scheduler import Scheduler
