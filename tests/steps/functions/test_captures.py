@@ -13,7 +13,7 @@ import flask
 import pytest
 
 import raftcoord
-from raftcoord.steps.functions import captures
+from raftcoord.steps.functions import registry
 from raftcoord.steps.functions.decorators import STEPS, TASKS
 from tests.steps.provider import throw
 from tests.steps.shop import SQLITE, Cli, Crash, Shop
@@ -34,7 +34,7 @@ def restart() -> None:
     for name in ("bill", "bill_ann", "bill_bob"):
         STEPS.pop(name, None)
     TASKS.pop("greet", None)
-    captures._warned.clear()
+    registry._warned.clear()
 
 
 @pytest.fixture(autouse=True)

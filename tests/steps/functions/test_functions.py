@@ -14,7 +14,7 @@ import pytest
 import raftcoord
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.interface.signatures import result_arguments
-from raftcoord.steps.functions import captures, decorators, registry, values
+from raftcoord.steps.functions import decorators, registry, values
 from raftcoord.steps.functions.decorators import Step, Task, dump_step_arguments, dump_task_arguments
 
 NOTIFY = "@task\ndef notify(key, order): return 'billing'\n"
@@ -143,7 +143,7 @@ def test_step_redefined_with_other_undo_is_rejected() -> None:
 
 
 def test_evicted_definition_is_restored_when_scheduled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(captures, "DEFINITIONS_MAX", 2)
+    monkeypatch.setattr(registry, "DEFINITIONS_MAX", 2)
     first, *_ = map(by_closure, range(3))
     assert found(first) is None
     dump_task_arguments(first, (), {})

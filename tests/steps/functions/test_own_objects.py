@@ -18,7 +18,7 @@ from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.steps.functions import captures
+from raftcoord.steps.functions import captures, registry
 from raftcoord.steps.functions.decorators import TASKS
 from tests.support.new_process import NewProcess
 from tests.support.until import until
@@ -46,7 +46,7 @@ def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     monkeypatch.chdir(tmp_path)
     yield
     TASKS.pop("notify", None)
-    captures._warned.clear()
+    registry._warned.clear()
 
 
 def define(gateway: Any, captured: Any = None) -> Any:
