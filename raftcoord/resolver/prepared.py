@@ -8,7 +8,6 @@ from raftcoord.api import operations
 from raftcoord.core.outcome_queries import FORGOTTEN_CODE
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.protocols import BranchStatus, PreparedBranchInfo
-from raftcoord.errors import LocalProtocolError
 from raftcoord.resolver.context import SweepContext
 from raftcoord.resolver.holds import STUCK_MESSAGE, BranchHolders
 from raftcoord.resolver.joined import JoinedBranches
@@ -151,10 +150,7 @@ class PreparedBranches:
         A restored backup can hold a branch that has committed since. The markers since the oldest prepared branch are
         never deleted, so a missing one is lost.
         """
-        try:
-            latest = self._context.ledger.ask(operations.LATEST_COMMITS, forgotten.branch)["txids"]
-        except LocalProtocolError:  # a node of 0.13, which records no latest commits
-            return False
+        latest = self._context.ledger.ask(operations.LATEST_COMMITS, forgotten.branch)["txids"]
         gids = [self._context.make_gid(txid) for txid in map(TxId.parse, latest) if txid >= forgotten.txid]
         marked = self._session.run(self._session.dialect.find_marked_gids(gids)) if gids else ()
         lost = [gid.txid for gid in gids if str(gid) not in marked]

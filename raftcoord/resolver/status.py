@@ -92,9 +92,9 @@ class ResourceStatus:
         if self._pause.is_on != was_on:
             log.debug("%s: the resolver %s", self._settings.label, "resumes" if was_on else "pauses")
 
-    def fetch_reports(self) -> Any:
+    def fetch_reports(self) -> list[dict[str, Any]]:
         """Return the latest reports of all resolvers from a node."""
-        return self._settings.ledger.admin.node_info().get("reports", ())
+        return self._settings.ledger.admin.node_info()["reports"]
 
     def record_stop(self) -> None:
         self._is_stopping = True
