@@ -1,4 +1,4 @@
-"""What the parts of a resolver share."""
+"""The settings and the state that the parts of a resolver share."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
