@@ -207,7 +207,7 @@ class Course(ScriptedIO):
         self.protocol = CommitProtocol(self.coordinator)
         self.reading = reading or ""
         if read:
-            assert self.coordinator.txid is not None
+            assert self.coordinator.decision.reveal_txid() is not None
         self.sessions = [
             Session(
                 name,
@@ -224,13 +224,13 @@ class Course(ScriptedIO):
         for session in self.sessions:
             if pool is not None:
                 session.connection = pool[session.branch]
-            self.drive(self.coordinator.enlist(session))
+            self.drive(self.coordinator.enlistments.enlist(session))
         self.done, self._left = [], at
 
     @property
     def is_local(self) -> bool:
         """Whether the transaction commits in one phase."""
-        return self.coordinator.is_local
+        return self.coordinator.decision.is_local
 
     def drive(self, work: Coroutine[Any, Any, Any], interrupt: BaseException | None = None) -> None:
         self._interrupt = interrupt

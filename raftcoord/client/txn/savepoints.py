@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from typing import Final
-from weakref import WeakMethod
 
 from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
@@ -13,7 +12,7 @@ from raftcoord.errors import AbortCause
 _INTERRUPTED_ERROR: Final = CannotPrepare(
     "a savepoint operation was interrupted, so the branches may be inconsistent", AbortCause.OTHER
 )
-"""A template for the coordinator's exception. This instance is never raised."""
+"""A template for the application's exception. This instance is never raised."""
 
 
 class Savepoints:
@@ -23,35 +22,22 @@ class Savepoints:
     savepoint statement fails in any branch, the transaction becomes rollback-only, because the branches would diverge.
     """
 
-    def __init__(
-        self,
-        io: BlockIO,
-        branches: Sequence[EnlistedBranch],
-        mark: Callable[[], Callable[[], None]],
-        rollback_only: RollbackOnly,
-    ) -> None:
-        """Create an empty savepoint stack.
-
-        ``branches`` is the coordinator's own list, so it also shows branches that are enlisted later. ``mark`` is the
-        coordinator's ``mark_rollback_point`` method.
-        """
+    def __init__(self, io: BlockIO, branches: Sequence[EnlistedBranch], rollback_only: RollbackOnly) -> None:
+        """Create an empty savepoint stack. Branches that are enlisted later must be appended to ``branches``."""
         self._io = io
         self._branches = branches
-        self._mark = WeakMethod(mark)  # a reference cycle would keep the connections of a dropped transaction open
         self._rollback_only = rollback_only
         self._open: dict[str, Callable[[], None]] = {}
         """The rollback callbacks of the open savepoints, keyed by name."""
         self._count = 0
 
-    async def set(self) -> str:
-        """Create a savepoint in every branch, and return its name."""
+    async def set(self, mark: Callable[[], Callable[[], None]]) -> str:
+        """Create a savepoint in every branch, and return its name. ``mark`` is ``mark_rollback_point``."""
         for branch in self._branches:
             branch.session.check_result_finished()
         self._count += 1
         name = f"raftcoord_savepoint_{self._count}"
         await self._execute_in_all_branches(f"SAVEPOINT {name}")
-        mark = self._mark()
-        assert mark is not None
         self._open[name] = mark()
         return name
 

@@ -68,7 +68,9 @@ def test_interrupt_adds_note_and_releases_connections(
         with pytest.raises(kind) as raised:
             course.drive(course.protocol.commit(), kind())
         (note,) = raised.value.__notes__
-        assert note.startswith("this transaction: " if course.is_local else f"transaction {course.coordinator.txid}: ")
+        assert note.startswith(
+            "this transaction: " if course.is_local else f"transaction {course.coordinator.decision.reveal_txid()}: "
+        )
         assert truth(course) in note, at
         for session in course.sessions:
             assert len(course.endings(session)) == 1, at
@@ -89,7 +91,7 @@ def test_second_interrupt_still_closes_connections(
             course.drive(course.protocol.commit(), kind())
         (note,) = raised.value.__notes__
         assert truth(course) in note, at
-        assert course.is_local or str(course.coordinator.txid) in note
+        assert course.is_local or str(course.coordinator.decision.reveal_txid()) in note
         for session in course.sessions:
             assert len(course.endings(session)) == 1, at
 
@@ -117,7 +119,7 @@ def truth(course: Course) -> str:
         return "not committed;"
     if interrupted is proposed[0]:
         return "is unknown; call resolve"
-    outcome = course.coordinator.outcome
+    outcome = course.coordinator.decision.outcome
     return "it is committed" if outcome is not None and outcome.committed else "aborted;"
 
 
@@ -170,7 +172,7 @@ def check_note(course: Course, note: str) -> None:
     is_committed = any(
         step.what == "commit_one_phase" and step.session.branch not in course.reading for step in course.done
     )
-    outcome = course.coordinator.outcome
+    outcome = course.coordinator.decision.outcome
     if "is unknown" in note or "check that database" in note:
         return  # true at any time
     if "not committed;" in note:
@@ -282,8 +284,8 @@ def test_interrupted_savepoint_rollback_forces_abort(
     io = ScriptedIO()
     coordinator = ClientCoordinator(io, io.services, 10.0)
     monkeypatch.setattr(coordinator.calls, "mark_rollback_point", lambda: interrupted)
-    savepoints = coordinator.savepoints
-    name = run_now(savepoints.set())
+    savepoints = coordinator.enlistments.savepoints
+    name = run_now(savepoints.set(coordinator.mark_rollback_point))
     with pytest.raises(KeyboardInterrupt):
         run_now(savepoints.rollback_to(name))
     with pytest.raises(Aborted, match="a savepoint operation was interrupted"):

@@ -31,7 +31,7 @@ def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = Fa
     io.slow, io.seconds = slow, seconds
     coordinator = ClientCoordinator(io, io.services, 10.0)
     for name in NAMES:
-        run_now(coordinator.enlist(Session(name, overlaps=overlap)))
+        run_now(coordinator.enlistments.enlist(Session(name, overlaps=overlap)))
     io.now += before
     run_now(CommitProtocol(coordinator).commit())
 

@@ -27,7 +27,7 @@ class Spoken(Course):
         match step:
             case Step("start", session, protocol):
                 if protocol == "prepare":
-                    assert all(branch.touched for branch in self.coordinator.branches)
+                    assert all(branch.touched for branch in self.coordinator.enlistments.branches)
                 self.said.append(f"start {protocol} {session.branch}")
             case Step("finish", session):
                 self.said.append(f"finish {session.started} {session.branch}")

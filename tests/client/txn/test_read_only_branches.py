@@ -40,8 +40,8 @@ def fresh() -> dict[str, Connection]:
 def test_single_writer_with_reader_needs_no_decision() -> None:
     course = Asked("ab", fresh(), reading="a")
     assert course.said == ["has_no_writes a", "has_no_writes b", "commit_one_phase b", "commit_one_phase a"]
-    assert course.coordinator.outcome is None
-    assert course.coordinator.txid is None
+    assert course.coordinator.decision.outcome is None
+    assert course.coordinator.decision.reveal_txid() is None
 
 
 def test_reader_skips_prepare_and_commits_last() -> None:
@@ -55,15 +55,15 @@ def test_reading_txid_forces_recorded_decision() -> None:
     for reading, said in (("a", ["prepare b", "commit_prepared_here b", "commit_one_phase a"]), ("ab", [])):
         course = Asked("ab", fresh(), reading=reading, read=True)
         assert course.said[2:] == (said or ["commit_one_phase a", "commit_one_phase b"])
-        assert course.coordinator.outcome is not None
+        assert course.coordinator.decision.outcome is not None
 
 
 @pytest.mark.parametrize(("names", "reading"), [("b", ""), ("ab", "a")])
 def test_branch_always_prepares_if_one_phase_commit_is_unsafe(names: str, reading: str) -> None:
     course = Asked(names, fresh(), reading=reading, in_two_phases="b")
     assert [said for said in course.said if said.endswith(" b")][-2:] == ["prepare b", "commit_prepared_here b"]
-    assert course.coordinator.outcome is not None
-    assert course.coordinator.txid == course.coordinator.outcome.txid
+    assert course.coordinator.decision.outcome is not None
+    assert course.coordinator.decision.reveal_txid() == course.coordinator.decision.outcome.txid
 
 
 def test_read_only_check_runs_only_periodically_if_all_branches_write() -> None:

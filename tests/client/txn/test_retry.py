@@ -134,7 +134,7 @@ def test_abort_is_retried_with_new_txid(client_of: ClientOf, tmp_path: Path) -> 
 class SlowProgram(Program):
     def _add(self, tx: Any, connection: Any) -> None:
         super()._add(tx, connection)
-        tx._coordinator._deadline = tx._io.time()
+        tx._coordinator.time_limits._deadline = tx._io.time()
 
 
 def test_function_that_exceeds_timeout_is_not_retried(client_of: ClientOf, tmp_path: Path) -> None:

@@ -240,7 +240,7 @@ class Visit:
         """Close the connections, and keep the clean-up from reaching a node."""
         coordinator, self.planned = self.coordinator, []
         vars(self.tx._protocol).update(_record_abort=mock.AsyncMock(), _release_later=mock.Mock())
-        for branch in coordinator.branches:
+        for branch in coordinator.enlistments.branches:
             if not branch.ended:
                 run_now(branch.close(coordinator.io))
         raise Crash
@@ -250,11 +250,11 @@ class Visit:
         for _, may_arrive, _ in self._parallel:
             may_arrive.set()
         for label in self.kept(Hook) if self.coordinator.has_committed and not self.operations.on_commit else ():
-            if self.coordinator.awaited_branch is None:
+            if self.coordinator.service_calls.awaited_branch is None:
                 run_now(wait_for_databases(self.coordinator))
                 play.has_run(label)
             else:
-                self.coordinator.defer(partial(_hook, label))
+                self.coordinator.service_calls.defer(partial(_hook, label))
 
 
 def _hook(label: str, is_committed: bool | None) -> None:
@@ -308,8 +308,8 @@ class View(Exchange):
 
             self.visit = Visit(self.root.run, operations, service, self.call.key, self.root)
             self.visit.is_too_late = self.is_too_late
-            original = self.visit.coordinator.roll_back_all
-            vars(self.visit.coordinator)["roll_back_all"] = roll_back_all
+            original = self.visit.coordinator.enlistments.roll_back_all
+            vars(self.visit.coordinator.enlistments)["roll_back_all"] = roll_back_all
             return work()
 
         return Entry(play.world, play.story, service, join=self.join).run(attempt, options)

@@ -180,7 +180,7 @@ class Play(failure_points.Hook):
             case "node-soon":  # perhaps while a request is in flight
                 self.start(self.world.kill_leader)
             case "timeout":
-                visit.coordinator._deadline -= self.story.timeout
+                visit.coordinator.time_limits._deadline -= self.story.timeout
             case "resolver":
                 self.world.resolvers[fault.database].crash()
             case "pause":
@@ -237,7 +237,7 @@ class Play(failure_points.Hook):
             if is_only_fault and not self._until(lambda: root.run.outcome):
                 self.problems.append(f"the caller waits for a branch that its commit does not name: {paused}")
             return
-        if root.coordinator.remaining_s() < 0:  # the caller stops waiting, and defers its hooks
+        if root.coordinator.time_limits.remaining_s() < 0:  # the caller stops waiting, and defers its hooks
             self._until(lambda: root.run.outcome)
         self._until(lambda: all(self.world.resolvers[name].is_paused for name in self.world.prepared()), 3)
         self._run_jobs()

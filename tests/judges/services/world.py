@@ -15,8 +15,7 @@ from sqlalchemy import create_engine, make_url
 
 from raftcoord import Client, TxId, limits
 from raftcoord.admin.resources import make_marks
-from raftcoord.client.txn.joined import keys
-from raftcoord.client.txn.joined import service as joined_service
+from raftcoord.client.txn.joined import enlistments, keys
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config, Timing
 from raftcoord.databases.resource_config import ResourceConfig
@@ -93,7 +92,7 @@ class World(ExitStack):
     def start(self, nodes: int) -> None:
         self.nodes = nodes
         self.enter_context(mock.patch.object(limits, "CLAIM_WAIT_MS", 100))
-        self.enter_context(mock.patch.object(joined_service, "_LOOKUP_TIMEOUT_S", 5))
+        self.enter_context(mock.patch.object(enlistments, "_LOOKUP_TIMEOUT_S", 5))
         self.enter_context(mock.patch.object(keys, "_ELECTION_WAIT_S", 20))  # the only node may be restarting
         self.enter_context(mock.patch.object(request, "DUPLICATE_WAIT_S", 0.2))
         directory = Path(self.enter_context(tempfile.TemporaryDirectory()))

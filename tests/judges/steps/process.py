@@ -50,7 +50,7 @@ class Process(Hook):
         try:
             self.on_job_point(point)
         except Crash:
-            branch = point.kind in ("prepare", "commit") and coordinator.find_branch(point.name)
+            branch = point.kind in ("prepare", "commit") and coordinator.enlistments.find(point.name)
             if branch and not branch.ended and isinstance(coordinator.io, ThreadIO):
                 branch.session.close()
             raise

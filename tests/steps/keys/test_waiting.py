@@ -12,7 +12,7 @@ from tests.steps.shop import EACH, SQLITE, Shop
 
 def leave(tx: Any, seconds: float) -> None:
     """Use up the time of the transaction, as a wait for a row does."""
-    tx._coordinator._deadline -= tx._coordinator.remaining_s() - seconds
+    tx._coordinator.time_limits._deadline -= tx._coordinator.time_limits.remaining_s() - seconds
 
 
 @EACH

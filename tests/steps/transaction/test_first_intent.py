@@ -57,7 +57,7 @@ def test_step_after_failed_insert_charges_once(shop: Shop, provider: Provider, h
 @pytest.mark.parametrize("waited_s", [0, 40])
 def test_retry_reuses_slow_step_and_leaves_no_claim(shop: Shop, provider: Provider, waited_s: int) -> None:
     def buy(tx: Attempt) -> None:
-        tx._coordinator._deadline -= waited_s
+        tx._coordinator.time_limits._deadline -= waited_s
         tx.step(charge, "visa", 5)
 
     run(shop, lambda tx: (tx.step(charge, "visa", 5), throw(Crash)))

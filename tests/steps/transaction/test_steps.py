@@ -341,7 +341,7 @@ async def buy(plain: raftcoord.Transaction, one: Session, other: AsyncSession) -
 @SQLITE
 def test_step_that_returns_after_the_timeout_raises(shop: Shop, provider: Provider) -> None:
     def buy(tx: Attempt) -> None:
-        provider.after["charge"] = lambda: setattr(tx._coordinator, "_deadline", 0)
+        provider.after["charge"] = lambda: setattr(tx._coordinator.time_limits, "_deadline", 0)
         tx.step(charge, "visa", 500)
         provider.mail("k", "thank you")
 

@@ -98,8 +98,8 @@ async def _roll_back_when_in_doubt(self: Any) -> Any:
     try:
         return await _decide(self)
     except InDoubt as error:
-        await self._tx.roll_back_all()
-        raise self._tx.make_aborted_error(str(error)) from None
+        await self._tx.enlistments.roll_back_all()
+        raise self._tx.errors.make_aborted(str(error)) from None
 
 
 async def _commit_when_in_doubt(self: Any) -> Any:

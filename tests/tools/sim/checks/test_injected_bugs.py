@@ -71,7 +71,7 @@ def _lower_each_time(self: Any, index: int) -> int:
 
 async def _prepare_slowly(self: CommitProtocol) -> None:
     await _prepare_all(self)
-    await asyncio.sleep(self._tx.remaining_s() * 0.9)
+    await asyncio.sleep(self._tx.time_limits.remaining_s() * 0.9)
 
 
 _prepare_all = CommitProtocol._prepare_all
