@@ -29,8 +29,7 @@ from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers
 from raftcoord.databases.session import NO_BRANCH
 from raftcoord.django import handover, private
-from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE
-from raftcoord.django.transaction import check_before_step
+from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE, check_before_step
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps.functions import context, values
@@ -303,7 +302,7 @@ class Rehearsal:
 
     def step[**P, T](self, step: Step[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """See Transaction.step."""
-        check_before_step(self, self._branches, self._depths)
+        check_before_step(self.aborted, self._branches, self._depths)
         self.operations.note_work()
         call = StepCall.validate(step, args, kwargs)
         self.operations.check()
