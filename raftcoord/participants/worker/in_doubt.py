@@ -25,17 +25,12 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
+from raftcoord.limits import WorkerBounds
 from raftcoord.types import TxId
 
 CONCURRENT_QUERIES_MAX: Final = 64
 """Maximum number of concurrent outcome queries per worker."""
 
-
-QUERY_TIMEOUT_S: Final = 5.0
-"""Timeout for an outcome query, in seconds. After it, the next node is queried."""
-
-BACKOFF_S_MIN: Final = 0.2
-BACKOFF_S_MAX: Final = 5.0
 RUNNING_BACKOFF_S_MAX: Final = 1.0
 """Maximum backoff while a node reports the transaction as running, in seconds.
 
@@ -53,10 +48,6 @@ PROGRAM: Final = object()
 """A sentinel used as the coordinator of a branch that the client program prepared with ``tx.call``."""
 
 _HEAP_SLACK: Final = 1_024
-
-OPERATOR_POLL_S: Final = 30.0
-"""Seconds between queries for a branch that needs an operator. There may be thousands of such branches."""
-
 
 BACKLOG_MIN: Final = 500
 """The number of newly listed branches from which they count as a backlog."""
@@ -99,14 +90,15 @@ class _InDoubtBranch:
 class InDoubtBranches:
     """The query schedule for in-doubt branches. ``rng`` provides the backoff jitter."""
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, bounds: WorkerBounds) -> None:
         self._rng = rng
+        self._bounds = bounds
         self._doubts: dict[TxId, _InDoubtBranch] = {}
         self._heap: list[tuple[float, TxId]] = []  # an entry is stale if its time differs from the branch's query_at
         self._due: deque[TxId] = deque()  # due, but too many queries are in flight
         self._due_after_failure: deque[TxId] = deque()  # these come last, because they may never finish
         self._open = 0
-        self.backlog: set[TxId] = set()
+        self._backlog: set[TxId] = set()
         """The branches whose first query is postponed, as of the last listing."""
         self._backlog_starts_until = 0.0
 
@@ -119,6 +111,9 @@ class InDoubtBranches:
     def txids(self) -> set[TxId]:
         """Return all branches in doubt."""
         return set(self._doubts)
+
+    def has_backlog(self) -> bool:
+        return bool(self._backlog)
 
     def add(self, txid: TxId, resolve_at: float, query_at: float, coordinator: object = None) -> None:
         """Start tracking the in-doubt branch ``txid``, unless it is already tracked.
@@ -133,11 +128,11 @@ class InDoubtBranches:
     def add_listed(self, listed: set[TxId], resolve_at: float, now: float) -> None:
         """Track the branches that the store lists as prepared, and query the new ones unless they are a backlog.
 
-        While ``backlog`` is not empty, the caller must list the branches again soon.
+        While ``has_backlog`` returns True, the caller must list the branches again soon.
         """
         new = listed - self._doubts.keys()
-        left = self.backlog & self._doubts.keys()
-        progress = len(self.backlog) - len(left)
+        left = self._backlog & self._doubts.keys()
+        progress = len(self._backlog) - len(left)
         # A small rest is cheap to query, so it waits only if the leader is about to finish it.
         progress_min = len(left) if len(left) < BACKLOG_MIN else _BACKLOG_PROGRESS_MIN
         if progress:
@@ -147,8 +142,8 @@ class InDoubtBranches:
             for txid in sorted(left):
                 self._query_first_time(txid, now)
             left.clear()
-        is_backlog = len(new) >= BACKLOG_MIN and not self.backlog
-        self.backlog = new if is_backlog else left
+        is_backlog = len(new) >= BACKLOG_MIN and not self._backlog
+        self._backlog = new if is_backlog else left
         if is_backlog:
             self._backlog_starts_until = now + _BACKLOG_START_S
         for txid in sorted(new):
@@ -242,7 +237,7 @@ class InDoubtBranches:
 
     def _start_query(self, txid: TxId, branch: _InDoubtBranch, now: float) -> OutcomeQuery:
         branch.query_count += 1
-        branch.query_at = now + QUERY_TIMEOUT_S
+        branch.query_at = now + self._bounds.query_timeout_s
         self._schedule_query(branch.query_at, txid)
         return OutcomeQuery(
             txid, now >= branch.resolve_at and not branch.is_searching_for_coordinator, branch.query_count
@@ -257,8 +252,8 @@ class InDoubtBranches:
             branch.open = False
             self._open -= 1
         attempt = 0 if branch.is_searching_for_coordinator else branch.query_count
-        longest_s = BACKOFF_S_MAX if not branch.runs else RUNNING_BACKOFF_S_MAX
-        delay_s = backoff(attempt, BACKOFF_S_MIN, longest_s) * (0.5 + self._rng.random() / 2)
+        longest_s = self._bounds.backoff_s_max if not branch.runs else RUNNING_BACKOFF_S_MAX
+        delay_s = backoff(attempt, self._bounds.backoff_s_min, longest_s) * (0.5 + self._rng.random() / 2)
         branch.query_at = now + max(delay_s, delay_s_min)
         if now < branch.resolve_at < branch.query_at:
             branch.query_at = branch.resolve_at

@@ -10,6 +10,7 @@ import pytest
 
 from raftcoord._internal.env import Env
 from raftcoord.config import Address
+from raftcoord.limits import WorkerBounds
 from raftcoord.participants import worker
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.worker.in_doubt import BACKLOG_MIN, InDoubtBranches
@@ -82,14 +83,14 @@ async def test_undecided_branches_are_aborted_after_their_grace(committed: int, 
         orphans = [new_txid() for _ in range(undecided)]
         store = SharedStore([*orphans, *(decided(served, "stock") for _ in range(committed))])
         async with running_instances(served, store, 2):
-            await asyncio.sleep(worker.RESTORED_GRACE_S + 0.5)
+            await asyncio.sleep(WorkerBounds.restored_grace_s + 0.5)
             assert not store.branches
         assert {served.decision(txid).verdict for txid in orphans} == {Verdict.ABORT}
 
 
 def test_small_rest_of_a_backlog_is_queried_if_it_shrinks_slowly() -> None:
     txids = [new_txid() for _ in range(BACKLOG_MIN)]
-    branches = InDoubtBranches(random.Random(0))
+    branches = InDoubtBranches(random.Random(0), WorkerBounds())
     branches.add_listed(set(txids), resolve_at=5.0, now=0.0)
     for txid in txids[:20]:
         branches.drop(txid)
@@ -99,7 +100,7 @@ def test_small_rest_of_a_backlog_is_queried_if_it_shrinks_slowly() -> None:
 
 def test_backlog_keeps_a_branch_whose_prepare_is_repeated_during_a_listing() -> None:
     repeated, *others = (new_txid() for _ in range(BACKLOG_MIN))
-    branches = InDoubtBranches(random.Random(0))
+    branches = InDoubtBranches(random.Random(0), WorkerBounds())
     branches.add_listed({repeated, *others}, resolve_at=5.0, now=0.0)
     for txid in others:
         branches.drop(txid)
@@ -115,4 +116,4 @@ async def test_few_branches_are_queried_at_once() -> None:
         began = asyncio.get_running_loop().time()
         async with running_instances(served, store, 1):
             await async_until(lambda: not store.branches)
-            assert asyncio.get_running_loop().time() - began < worker.BACKLOG_SWEEP_INTERVAL_S / 2
+            assert asyncio.get_running_loop().time() - began < WorkerBounds.backlog_sweep_interval_s / 2

@@ -43,7 +43,7 @@ async def test_sweep_that_finds_a_running_transaction_starts_no_search(
         voter = await world.start()
         *_, other = await start_many(world, count - 1)
         txid = await world.call()
-        other.worker._request_sweep()
+        other.worker._agenda.request("sweep")
         await asyncio.sleep(0.01)
         assert txid in other.worker._doubts
         await world.commit(txid)
@@ -78,7 +78,7 @@ async def test_queries_of_all_instances_share_one_search(count: int, requests: l
         world.nodes[0].node.sessions.all_sessions("stock")[0].votes.take_voter(txid)
         world.nodes[0].consensus.log.append(Decide(txid, Verdict.ABORT, (), "", "", 0))
         for other in others:
-            other.worker._request_sweep()
+            other.worker._agenda.request("sweep")
         await asyncio.sleep(4 * count / 1000 + 0.05)
         assert world.store[txid] is voter
         assert requests == [[txid]] * count

@@ -13,9 +13,10 @@ from raftcoord._internal.env import Env
 from raftcoord.api.messages import voters
 from raftcoord.config import Address
 from raftcoord.core.tables.decisions import Decide
+from raftcoord.limits import WorkerBounds
 from raftcoord.participants.interface import Participant, Prepare, Reply, Request
 from raftcoord.participants.interface.outages import DatabaseBusy
-from raftcoord.participants.worker import SWEEP_INTERVAL_S, Worker
+from raftcoord.participants.worker import Worker
 from raftcoord.participants.worker.own_votes import FAILURES_MAX
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import Payload, TxId, Verdict, Vote
@@ -78,7 +79,7 @@ class World:
         instance.worker = Worker(instance, "stock", addresses, env, executor=Here())
         instance.task = self._tasks.create_task(instance.worker.run())
         self.instances.append(instance)
-        await async_until(lambda: all(link.conn for link in instance.worker._links))
+        await async_until(lambda: all(link.conn for link in instance.worker._nodes._links))
         await asyncio.sleep(0.1)
         return instance
 
@@ -149,7 +150,7 @@ async def test_voter_that_reconnects_last_keeps_its_branch() -> None:
         voter = await world.start()
         txid = await world.call()
         await world.start()
-        (link,) = voter.worker._links
+        (link,) = voter.worker._nodes._links
         await link.stop()
         world.nodes[0].node.sessions.live_sessions("stock")[-1].endpoint.close("the network has failed")
         await world.commit(txid)
@@ -195,7 +196,7 @@ async def test_silent_voter_loses_the_branch_after_five_seconds() -> None:
         voter = await world.start()
         txid = await world.call()
         other = await world.start()
-        for link in voter.worker._links:
+        for link in voter.worker._nodes._links:
             link.on_request = lambda *_: None  # as in a frozen process
         await world.commit(txid)
         assert await world.finisher(txid, 4.9) is None
@@ -248,13 +249,13 @@ async def test_stop_does_not_wait_for_a_branch_that_another_instance_has_finishe
         other = await world.start()
         other.abort(txid)
         voter.worker.stop()
-        await asyncio.wait_for(voter.task, SWEEP_INTERVAL_S / 10)
+        await asyncio.wait_for(voter.task, WorkerBounds.sweep_interval_s / 10)
 
 
 @pytest.mark.parametrize("params", [[1], [b"short"], [bytes(16)] * (voters.TXIDS_MAX + 1)])
 async def test_invalid_notification_closes_the_connection(params: list[Any]) -> None:
     async with running("n1") as world:
-        (link,) = (await world.start()).worker._links
+        (link,) = (await world.start()).worker._nodes._links
         conn = link.conn
         assert conn is not None
         conn.notify(voters.OPEN_VOTES, params)

@@ -37,5 +37,5 @@ async def repeat_commit_after_stop(participant: Participant, payload: Any, days:
         for _ in range(2):
             await node.ask("abort", TxId.new())  # other requests can arrive first
             acknowledged.append(await node.ask("commit", txid) is True)
-            worker._request_sweep()
+            worker._agenda.request("sweep")
     return acknowledged

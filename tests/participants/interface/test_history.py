@@ -72,4 +72,4 @@ def test_lagging_node_does_not_end_a_stop() -> None:
     reports = LossReports("shop", StoreHistory())
     for index, has_loss, is_stopped in ((20, True, True), (10, False, True), (30, False, False), (20, True, False)):
         reports.apply_state(StoreState(index, has_loss, (), ()))
-        assert reports.history.has_loss == is_stopped
+        assert reports.has_loss() == is_stopped

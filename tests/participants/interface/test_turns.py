@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from raftcoord.core.turns import Turns
-from raftcoord.participants import worker
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Reply, Request
 from raftcoord.participants.interface.clusters import ClusterPart
@@ -21,6 +20,7 @@ from raftcoord.participants.sql import requests as sql_requests
 from raftcoord.participants.worker import Worker
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Payload, TxId, Vote, VoteKind
+from tests.participants.worker.bounds import set_worker_bounds
 from tests.participants.worker.fake_node import FakeNode, serving
 from tests.support.until import async_until
 
@@ -122,7 +122,7 @@ class Scene:
 
     async def release(self) -> list[str]:
         """Let the participant continue, and return its further calls."""
-        if isinstance(participant := self.worker._participant, ThreadedStock):
+        if isinstance(participant := self.worker._get_participant(), ThreadedStock):
             branches = participant._parts[""].source.branches
             open_count = sum(not each.done() for each in self.requests)
             await async_until(lambda: sum(map(len, tuple(branches.values()))) == open_count)
@@ -143,7 +143,7 @@ def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
 def slow_functions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every call count as slow, so that it ends its batch."""
     monkeypatch.setattr(sql_requests, "GROUP_COMMIT_S", 0)
-    monkeypatch.setattr(worker, "_BATCH_S", 0)
+    set_worker_bounds(monkeypatch, batch_s=0)
 
 
 @asynccontextmanager
@@ -151,7 +151,7 @@ async def open_scene(participant: Any, served: Participant | None = None) -> Asy
     nodes = FakeNode("n1"), FakeNode("n2")
     with closing(participant):
         async with serving(served or participant, *nodes) as serving_worker:
-            await async_until(lambda: all(link.conn for link in serving_worker._links))
+            await async_until(lambda: all(link.conn for link in serving_worker._nodes._links))
             try:
                 yield Scene(participant.calls, nodes, serving_worker)
             finally:
@@ -243,10 +243,10 @@ async def test_stopping_worker_returns_the_rest_of_its_batch(tmp_path: Path) -> 
 async def test_worker_forgets_the_clients_of_finished_branches(tmp_path: Path) -> None:
     async with open_scene(CustomStock(tmp_path, Calls())) as scene:
         await scene.prepare("j0", JOB)
-        assert scene.worker._clients.get(scene.txids["j0"]) == JOB
+        assert scene.worker._requests.get_client(scene.txids["j0"]) == JOB
         await scene.send("commit", "j0")
         await asyncio.gather(*scene.requests)
-        assert scene.worker._clients.get(scene.txids["j0"]) is None
+        assert scene.worker._requests.get_client(scene.txids["j0"]) is None
 
 
 def test_generated_queues_keep_the_order_of_each_txid() -> None:

@@ -85,7 +85,7 @@ def test_concurrent_duplicate_prepares_run_step_once(flights: Flights) -> None:
         nodes, txid = (FakeNode("n1"), FakeNode("n2")), TxId.new()
         async with serving(flights, *nodes) as worker:
             votes = asyncio.gather(*(node.prepare(txid, "slow") for node in nodes))
-            await async_until(lambda: flights.calls and len(worker._running) == 2)
+            await async_until(lambda: flights.calls and len(worker._requests._running) == 2)
             flights.gate.set()
             assert (await votes, flights.calls) == ([YES, YES], ["do slow"])
 
@@ -140,15 +140,15 @@ def test_sweep_does_not_disturb_running_calls(flights: Flights) -> None:
         async with serving(flights, node) as worker:
             slow = asyncio.create_task(node.prepare(slow_txid, "slow"))
             await async_until(lambda: flights.calls)
-            await worker._sweep(None)  # type: ignore[arg-type]
+            await worker._sweeps.run(None)  # type: ignore[arg-type]
             assert slow_txid not in worker._doubts, "it would be resolved long before its deadline"
             flights.is_listing_slow = True
-            worker._request_sweep()
+            worker._agenda.request("sweep")
             await async_until(lambda: "list" in flights.calls)
             assert await node.prepare(quick_txid, "quick") == YES
             flights.gate.set()
             assert await slow == YES
-            await async_until(lambda: worker._sweeping is None)
+            await async_until(lambda: worker._sweeps._task is None)
             assert worker._doubts.txids() == {slow_txid, quick_txid}
 
     asyncio.run(test())

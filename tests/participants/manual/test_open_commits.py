@@ -14,6 +14,7 @@ from raftcoord import TxId, limits
 from raftcoord.api.reports.problems import Problem, ProblemKind, find_problems
 from raftcoord.databases import drivers
 from raftcoord.databases.session import execute
+from raftcoord.limits import WorkerBounds
 from raftcoord.participants import interface
 from raftcoord.participants.sql import requests
 from raftcoord.participants.worker import in_doubt
@@ -122,7 +123,7 @@ def test_duplicates_of_slow_failing_confirm_share_one_call(tmp_path: Path, monke
 
 
 def test_healthy_branch_is_queried_before_failing_ones() -> None:
-    branches = in_doubt.InDoubtBranches(random.Random(0))
+    branches = in_doubt.InDoubtBranches(random.Random(0), WorkerBounds())
     for _ in range(320):
         branches.add(failing := TxId.new(), 0, 0)
         branches.record_failure(failing, "KeyError", 0)

@@ -5,23 +5,22 @@ import random
 import pytest
 
 from raftcoord import limits
-from raftcoord.participants import worker
+from raftcoord.limits import WorkerBounds
 from raftcoord.participants.worker.in_doubt import (
-    BACKOFF_S_MAX,
     CONCURRENT_QUERIES_MAX,
     COORDINATOR_TIMEOUT_S,
-    QUERY_TIMEOUT_S,
     InDoubtBranches,
     OutcomeQuery,
 )
 from raftcoord.types import TxId
 
+BOUNDS = WorkerBounds()
 T = [TxId.new(1_000_000 + i) for i in range(200)]
 
 
 @pytest.fixture
 def doubts() -> InDoubtBranches:
-    return InDoubtBranches(random.Random(7))
+    return InDoubtBranches(random.Random(7), BOUNDS)
 
 
 def test_status_queries_precede_resolve(doubts: InDoubtBranches) -> None:
@@ -37,8 +36,8 @@ def test_status_queries_precede_resolve(doubts: InDoubtBranches) -> None:
 def test_unanswered_query_is_retried(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 1.0, 1.0)
     assert len(doubts.take_due_queries(1.0)) == 1
-    assert doubts.take_due_queries(1.0 + QUERY_TIMEOUT_S - 0.01) == []
-    assert len(doubts.take_due_queries(1.0 + QUERY_TIMEOUT_S)) == 1
+    assert doubts.take_due_queries(1.0 + BOUNDS.query_timeout_s - 0.01) == []
+    assert len(doubts.take_due_queries(1.0 + BOUNDS.query_timeout_s)) == 1
 
 
 def test_backoff_is_capped_and_retries_continue(doubts: InDoubtBranches) -> None:
@@ -52,8 +51,8 @@ def test_backoff_is_capped_and_retries_continue(doubts: InDoubtBranches) -> None
         pauses.append(at - now)
         now = at
     assert pauses[0] < 1.0
-    assert max(pauses) <= BACKOFF_S_MAX
-    assert min(pauses[10:]) >= BACKOFF_S_MAX / 2
+    assert max(pauses) <= BOUNDS.backoff_s_max
+    assert min(pauses[10:]) >= BOUNDS.backoff_s_max / 2
 
 
 def test_finished_branches_are_not_queried(doubts: InDoubtBranches) -> None:
@@ -77,7 +76,7 @@ def test_concurrent_queries_are_limited(doubts: InDoubtBranches) -> None:
     first = doubts.take_due_queries(1.0)
     assert len(first) == CONCURRENT_QUERIES_MAX
     assert doubts.take_due_queries(1.0) == []
-    assert doubts.next_query_at() == 1.0 + QUERY_TIMEOUT_S  # nothing to do before an answer or its absence
+    assert doubts.next_query_at() == 1.0 + BOUNDS.query_timeout_s  # nothing to do before an answer or its absence
     doubts.drop(first[0].txid)
     doubts.retry(first[1].txid, 1.0)
     assert doubts.next_query_at() == 0.0
@@ -88,9 +87,9 @@ def test_unanswered_queries_do_not_block_others(doubts: InDoubtBranches) -> None
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     doubts.take_due_queries(1.0)
-    assert len(doubts.take_due_queries(1.0 + QUERY_TIMEOUT_S)) == CONCURRENT_QUERIES_MAX
+    assert len(doubts.take_due_queries(1.0 + BOUNDS.query_timeout_s)) == CONCURRENT_QUERIES_MAX
     asked = 0
-    for query in doubts.take_due_queries(1.0 + 2 * QUERY_TIMEOUT_S):
+    for query in doubts.take_due_queries(1.0 + 2 * BOUNDS.query_timeout_s):
         doubts.drop(query.txid)
     while doubts:
         for query in doubts.take_due_queries(20.0):
@@ -123,8 +122,8 @@ def test_every_node_is_queried_before_resolve(seed: int) -> None:
     """The branch was prepared before a restart. If a node that was not asked runs the transaction, a resolve would
     abort it.
     """
-    doubts = InDoubtBranches(random.Random(seed))
-    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
+    doubts = InDoubtBranches(random.Random(seed), BOUNDS)
+    doubts.add(T[0], resolve_at=BOUNDS.restored_grace_s, query_at=0.0)
     asked = []
     while not asked or not asked[-1].resolve:
         now = doubts.next_query_at()
@@ -133,15 +132,15 @@ def test_every_node_is_queried_before_resolve(seed: int) -> None:
         doubts.retry(T[0], now + 0.05)
     assert len(asked) > limits.MEMBERS_MAX
     assert doubts.next_query_at() is not None
-    assert now < 2 * worker.RESTORED_GRACE_S, "its locks are held"
+    assert now < 2 * BOUNDS.restored_grace_s, "its locks are held"
 
 
 def test_query_timeout_does_not_trigger_resolve() -> None:
     """The first node is paused, and the next one runs the transaction, so it must not be aborted."""
-    doubts = InDoubtBranches(random.Random(1))
-    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
+    doubts = InDoubtBranches(random.Random(1), BOUNDS)
+    doubts.add(T[0], resolve_at=BOUNDS.restored_grace_s, query_at=0.0)
     assert [query.resolve for query in doubts.take_due_queries(0.0)] == [False]
-    assert [query.resolve for query in doubts.take_due_queries(QUERY_TIMEOUT_S)] == [False]
+    assert [query.resolve for query in doubts.take_due_queries(BOUNDS.query_timeout_s)] == [False]
 
 
 @pytest.mark.parametrize("answers_s", [0.0, 1_000.0])
@@ -149,8 +148,8 @@ def test_branch_stops_waiting_for_hung_coordinator(
     answers_s: float,
 ) -> None:
     """A process that is paused after its answer keeps its connection. The branch must not wait for it permanently."""
-    doubts, now, node = InDoubtBranches(random.Random(1)), 0.0, object()
-    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
+    doubts, now, node = InDoubtBranches(random.Random(1), BOUNDS), 0.0, object()
+    doubts.add(T[0], resolve_at=BOUNDS.restored_grace_s, query_at=0.0)
     while True:
         at = doubts.next_query_at()
         assert at is not None
@@ -160,11 +159,15 @@ def test_branch_stops_waiting_for_hung_coordinator(
         if now <= answers_s:
             doubts.on_coordinator_found(T[0], node, now)
         doubts.retry(T[0], now)
-    assert answers_s + COORDINATOR_TIMEOUT_S - BACKOFF_S_MAX <= now <= answers_s + COORDINATOR_TIMEOUT_S + BACKOFF_S_MAX
+    assert (
+        answers_s + COORDINATOR_TIMEOUT_S - BOUNDS.backoff_s_max
+        <= now
+        <= answers_s + COORDINATOR_TIMEOUT_S + BOUNDS.backoff_s_max
+    )
 
 
 def test_running_transaction_is_queried_five_times_within_5_seconds() -> None:
-    doubts, txid, now, times = InDoubtBranches(random.Random(1)), TxId.new(), 0.0, []
+    doubts, txid, now, times = InDoubtBranches(random.Random(1), BOUNDS), TxId.new(), 0.0, []
     doubts.add(txid, 5.0, now)
     doubts.on_coordinator_found(txid, "n2", now)
     for _ in range(12):

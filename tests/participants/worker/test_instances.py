@@ -16,6 +16,7 @@ from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Commit
 from raftcoord.participants.interface.votes import VoteNo
 from raftcoord.participants.serve import serve_in_thread
+from tests.participants.worker.bounds import set_worker_bounds
 from tests.support.until import until
 
 Start = Callable[["Stock"], Callable[[], None]]
@@ -55,7 +56,7 @@ class Stock(DatabaseParticipant):
 
 @pytest.fixture
 def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    monkeypatch.setattr(worker, "OUTAGE_SWEEP_INTERVAL_S", 0.02)
+    set_worker_bounds(monkeypatch, outage_sweep_interval_s=0.02)
     with testing.cluster() as cluster, cluster.client() as client:
         monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{cluster.config.nodes[0].client}")
         yield client
@@ -113,7 +114,7 @@ def test_stopping_instance_finishes_running_prepare_and_returns_queued_ones(
         running = pool.submit(order, client, method, "running")
         assert old.is_waiting.wait(30)
         queued = [pool.submit(order, client, method, payload) for payload in ("queued", "sold out")]
-        until(lambda: len(workers[0]._queue) == 2)
+        until(lambda: len(workers[0]._requests._waiting) == 2)
         start(new)
         pool.submit(stop)
         try:
@@ -142,17 +143,17 @@ def test_stopping_participant_returns_its_own_queue(
     stop = start(old)
     with ThreadPoolExecutor(7) as pool:
         first = pool.submit(order, client, "call", "sold out")
-        until(lambda: workers[0]._running)
+        until(lambda: workers[0]._requests._running)
         queued = [pool.submit(order, client, "call", "sold out") for _ in range(5)]
-        until(lambda: len(workers[0]._queue) == 5)
+        until(lambda: len(workers[0]._requests._waiting) == 5)
         monkeypatch.setattr(old, "due_ms", old.may_run.clear)  # blocks the second batch
         if concurrency > 1:
             old.may_run.clear()
         may_start.set()
-        until(lambda: not workers[0]._queue)
+        until(lambda: not workers[0]._requests._waiting)
         start(Stock(tmp_path))
         pool.submit(stop)
-        until(lambda: workers[0]._stopping)
+        until(lambda: workers[0]._is_stopping)
         if concurrency > 1:
             until(lambda: len(old._current_branches.source.branches) == concurrency)
         old.may_run.set()
@@ -175,7 +176,7 @@ def test_outage_of_one_instance_fails_no_order(method: str, client: Client, star
 def test_instance_logs_a_function_that_hangs(
     client: Client, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(worker, "HANG_WARNING_S", 0.1)
+    set_worker_bounds(monkeypatch, hang_warning_s=0.1)
     stock = Stock(tmp_path)
     start(stock)
     assert order(client, "submit", "quick")

@@ -18,12 +18,12 @@ from raftcoord.core.tables.commits import Commits
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.participants import worker
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.steps import RemoteStep
 from tests.databases.nodes import Nodes, running
+from tests.participants.worker.bounds import set_worker_bounds
 from tests.support.until import until
 
 pytestmark = pytest.mark.slow("each start of a participant takes up to a second")
@@ -101,7 +101,7 @@ def copy_file(source: Path, target: Path) -> None:
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    monkeypatch.setattr(worker, "OPERATOR_POLL_S", 0.05)
+    set_worker_bounds(monkeypatch, operator_poll_s=0.05)
     with running() as nodes:
         monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{nodes.addresses[0]}")
         yield Site(nodes, tmp_path)

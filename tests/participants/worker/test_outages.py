@@ -11,10 +11,11 @@ import pytest
 import redis
 
 from raftcoord import Client, ConfigError, StorageError, testing
-from raftcoord.participants import serve, worker
+from raftcoord.participants import serve
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes import daemon
 from tests.participants.toy_participants import Toy
+from tests.participants.worker.bounds import set_worker_bounds
 from tests.support.until import until
 
 Start = Callable[..., Callable[[], None]]
@@ -22,12 +23,9 @@ Start = Callable[..., Callable[[], None]]
 
 @pytest.fixture
 def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    for module, name in (
-        *((worker, each) for each in ("SWEEP_INTERVAL_S", "OUTAGE_SWEEP_INTERVAL_S", "_START_RETRY_S")),
-        (daemon, "_RETRY_DELAY_S"),
-        (serve, "_RESTART_DELAY_S"),
-    ):
-        monkeypatch.setattr(module, name, 0.02)
+    set_worker_bounds(monkeypatch, sweep_interval_s=0.02, outage_sweep_interval_s=0.02, start_retry_s=0.02)
+    monkeypatch.setattr(daemon, "_RETRY_DELAY_S", 0.02)
+    monkeypatch.setattr(serve, "_RESTART_DELAY_S", 0.02)
     with testing.cluster() as cluster, cluster.client() as client:
         monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{cluster.config.nodes[0].client}")
         yield client
@@ -159,7 +157,7 @@ def test_missing_cluster_is_raised_in_caller(tmp_path: Path) -> None:
 def test_participant_that_never_reconnects_is_replaced(
     client: Client, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "RESTART_AFTER_S", 0.1)
+    set_worker_bounds(monkeypatch, restart_after_s=0.1)
     first, second = Flaky(tmp_path, RuntimeError), lambda: Toy(tmp_path)
     start(lambda: second() if first.down else first)
     wait_for_commit(client)

@@ -21,14 +21,14 @@ from raftcoord.config import Address
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import RUNNING_HERE_REASON, status_for_branch
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
-from raftcoord.participants import worker
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
 from raftcoord.participants.interface.outages import DatabaseBusy
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.participants.worker import Worker, in_doubt
+from raftcoord.participants.worker import Worker
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Payload, State, TxId, TxnStatus, Verdict, Vote, VoteKind
+from tests.participants.worker.bounds import set_worker_bounds
 from tests.participants.worker.fake_node import CLUSTER, SILENCE, FakeNode, listening, serving
 from tests.support.until import async_until
 
@@ -46,11 +46,14 @@ def bank(tmp_path: Path) -> Iterator[SqliteParticipant]:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "RESOLVE_GRACE_S", 0.02)
-    monkeypatch.setattr(worker, "RESTORED_GRACE_S", 0.1)
-    monkeypatch.setattr(in_doubt, "BACKOFF_S_MIN", 0.001)
-    monkeypatch.setattr(in_doubt, "BACKOFF_S_MAX", 0.02)
-    monkeypatch.setattr(worker, "OPERATOR_POLL_S", 0.02)
+    set_worker_bounds(
+        monkeypatch,
+        resolve_grace_s=0.02,
+        restored_grace_s=0.1,
+        backoff_s_min=0.001,
+        backoff_s_max=0.02,
+        operator_poll_s=0.02,
+    )
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -353,7 +356,7 @@ def test_foreign_node_is_refused_and_others_are_served(
 def test_disconnected_participant_logs_warning(
     bank: SqliteParticipant, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftcoord.participants.worker.DISCONNECT_WARNING_S", 0.05)
+    set_worker_bounds(monkeypatch, disconnect_warning_s=0.05)
     (port,) = find_free_ports(1)
 
     async def test() -> None:
@@ -387,8 +390,7 @@ def test_join_is_retried_after_database_outage(caplog: pytest.LogCaptureFixture)
 
 
 def test_disconnect_warning_is_rate_limited(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.participants.worker.DISCONNECT_WARNING_S", 0.01)
-    monkeypatch.setattr("raftcoord.participants.worker.DISCONNECT_WARNING_REPEAT_S", 3600.0)
+    set_worker_bounds(monkeypatch, disconnect_warning_s=0.01, disconnect_warning_repeat_s=3600.0)
 
     class Down(Gate):
         def join(self, cluster: str) -> None:
@@ -697,7 +699,7 @@ def test_failure_to_apply_outcome_is_reported(bank: SqliteParticipant) -> None:
 
 @pytest.mark.usefixtures("impatient")
 def test_query_timeout_tries_next_node(bank: SqliteParticipant, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_doubt, "QUERY_TIMEOUT_S", 0.02)
+    set_worker_bounds(monkeypatch, query_timeout_s=0.02)
     ts = [TxId.new() for _ in range(2)]
     for t, key in zip(ts, ("alice", "bob"), strict=True):
         bank.prepare(t, [{"op": "add", "key": key, "amount": 1}])
@@ -733,7 +735,7 @@ def test_in_doubt_branches_resolve_on_reconnect(bank: SqliteParticipant) -> None
 
 @pytest.mark.usefixtures("impatient")
 def test_sweep_finds_branches_of_another_instance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "SWEEP_INTERVAL_S", 0.02)
+    set_worker_bounds(monkeypatch, sweep_interval_s=0.02)
 
     async def test() -> None:
         gate, node = Gate(), FakeNode()
@@ -748,8 +750,7 @@ def test_sweep_finds_branches_of_another_instance(monkeypatch: pytest.MonkeyPatc
 
 
 def test_sweep_is_repeated_while_expired_branches_remain(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "SWEEP_INTERVAL_S", 3600)
-    monkeypatch.setattr(worker, "BACKLOG_SWEEP_INTERVAL_S", 0.01)
+    set_worker_bounds(monkeypatch, sweep_interval_s=3600, backlog_sweep_interval_s=0.01)
 
     class Aged(Gate):
         def _has_more_to_prune(self) -> bool:
@@ -833,7 +834,7 @@ def test_expired_timer_can_be_rescheduled() -> None:
         gone_off: list[int] = []
         async with serving(Gate(), FakeNode()) as serving_worker:
             for number in range(3):
-                serving_worker._set_timer("ask", 0.0, lambda number=number: gone_off.append(number))
+                serving_worker._agenda.set_timer("ask", 0.0, lambda number=number: gone_off.append(number))
             await async_until(lambda: bool(gone_off))
             assert gone_off == [0]
 
@@ -841,7 +842,7 @@ def test_expired_timer_can_be_rescheduled() -> None:
 
 
 def test_branches_finished_elsewhere_are_not_queried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "SWEEP_INTERVAL_S", 0.02)
+    set_worker_bounds(monkeypatch, sweep_interval_s=0.02)
 
     async def test() -> None:
         gate, node = Gate(), FakeNode()
@@ -857,8 +858,7 @@ def test_branches_finished_elsewhere_are_not_queried(monkeypatch: pytest.MonkeyP
 @pytest.mark.usefixtures("impatient")
 def test_locked_branch_is_not_retried_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock may belong to an instance that hangs, and each try blocks this instance's thread."""
-    monkeypatch.setattr(worker, "RESTORED_GRACE_S", 0.0)
-    monkeypatch.setattr(worker, "BACKOFF_S_MAX", 3_600.0)
+    set_worker_bounds(monkeypatch, restored_grace_s=0.0, locked_retry_s=3_600.0)
 
     class Locked(Gate):
         def abort(self, txid: TxId) -> None:
