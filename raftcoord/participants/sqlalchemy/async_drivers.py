@@ -214,7 +214,7 @@ class _AsyncpgSession(_PostgreSqlSession):
                     self._adapter._started = False
 
     def _read_with_setting(self, statement: Statement) -> Result:
-        """Run the two statements of ``connections.read``. asyncpg returns rows only for a single statement."""
+        """Run the two statements of ``statements.read``. asyncpg returns rows only for a single statement."""
         setting, _, query = statement.sql.partition("; ")
         if self.is_in_transaction():
             return super().execute(Statement(query, reads=True, ahead=(setting,)))

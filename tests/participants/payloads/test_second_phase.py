@@ -301,7 +301,7 @@ def test_no_vote_has_cause_and_code(base: Any, tmp_path: Path) -> None:
 def test_prepare_on_locked_database_votes_no_with_cause_unavailable(
     base: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftcoord.participants.sql.connections._LOCK_WAIT_MS", 1)
+    monkeypatch.setattr("raftcoord.participants.sql.statements._LOCK_WAIT_MS", 1)
     with closing(make(base, tmp_path, [])) as shop, closing(sqlite3.connect(tmp_path / "shop.db")) as other:
         other.execute("BEGIN IMMEDIATE")
         replies = list(shop.run([Prepare(TxId.new(), {}, wall_ms() + 300)]))

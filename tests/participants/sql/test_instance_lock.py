@@ -16,7 +16,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.participants.interface import Abort, Prepare
 from raftcoord.participants.interface.outages import DatabaseBusy
-from raftcoord.participants.sql import connections, requests
+from raftcoord.participants.sql import requests, statements
 from raftcoord.participants.sql.connections import OtherInstanceBusy
 from raftcoord.participants.steps import DatabaseStep, RemoteStep, VoteNo
 from raftcoord.tools.database_servers import DatabaseServer
@@ -365,7 +365,7 @@ def test_frozen_holder_loses_the_lock(
     with monkeypatch.context() as patched:
         patched.setattr(limits, "SESSION_IDLE_MS", 1_000)
         patched.setattr(limits, "SESSION_SILENT_MS", 1_000)
-        patched.setattr(connections, "_SERVER_MARGIN_S", -119)
+        patched.setattr(statements, "_SERVER_MARGIN_S", -119)
 
         def freeze(db: Any) -> None:
             has_frozen.set()

@@ -9,7 +9,7 @@ import pytest
 from raftcoord import Attempt, Client, TxId, limits
 from raftcoord.databases import drivers, logins
 from raftcoord.databases.session import execute
-from raftcoord.participants.sql import connections
+from raftcoord.participants.sql import statements
 from raftcoord.steps.home.store import StoredKey
 from tests.client.txn.joined.plain import Start, start
 from tests.client.txn.joined.spending import spend
@@ -30,7 +30,7 @@ def test_session_from_login_function_has_tcp_limits(driver: Made, bank: Bank, mo
         patched.setattr(logins, "fetch", lambda _: driver[1](bank))
         with closing(drivers.connect(bank.url)) as session:
             assert query(session.connection, SETTINGS) == ["25000", "10", "5", "0"]
-            execute(session, *connections.prepare_begin(session, 60))
+            execute(session, *statements.prepare_begin(session, 60))
             assert query(session.connection, SETTINGS) == ["62000", "10", "5", "62s"]
 
 
@@ -55,10 +55,10 @@ def test_refused_tcp_limits_are_skipped(pg: PostgreSqlBank) -> None:
 
 @pytest.mark.parametrize("driver", ["psycopg", "pymysql", f"pymysql{ON_MYSQL}"], indirect=True)
 def test_server_rolls_back_silent_participant(driver: Made, bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "_SERVER_MARGIN_S", 0)
+    monkeypatch.setattr(statements, "_SERVER_MARGIN_S", 0)
     bank.sql(bank.other.database.statements.lock_wait(20_000))
     with short_limits, closing(drivers.connect(bank.url)) as session:
-        execute(session, *connections.prepare_begin(session, 1))
+        execute(session, *statements.prepare_begin(session, 1))
         execute(session, SPEND)
         bank.sql(SPEND)
     assert bank.balance() == 99
