@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftcoord.api.messages.client_tags import NO_CLIENT
 from raftcoord.core.turns import Turns
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Reply, Request
@@ -222,7 +223,7 @@ async def test_inherited_outcomes_and_new_votes_take_turns(tmp_path: Path, kind:
         for name in inherited:
             await scene.send("commit", name)
         for name in "s0", "s1":
-            await scene.send("prepare", name, name, 60_000)  # the previous release sends no tag
+            await scene.send("prepare", name, name, 60_000, False, NO_CLIENT)
         assert await scene.release() == ["commit i0", "vote s0", "commit i1", "vote s1", "commit i2"]
 
 
