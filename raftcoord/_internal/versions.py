@@ -20,7 +20,7 @@ MINIMUM: Final = {
 }
 """The lower bounds from pyproject.toml that raftcoord depends on. They do not bind a user who installs no extra."""
 TESTED: Final = {
-    "Python": ("3.15", "3.16"),
+    "Python": ("3.15.1", "3.16"),
     "Django": ("5.2.20", "6.2"),
     "fastapi": ("0.171", "0.172"),
     "SQLAlchemy": (MINIMUM["SQLAlchemy"], "2.2"),

@@ -5,13 +5,11 @@ in memory. No worker retries an undo that fails, and earlier steps wait for it o
 becomes an ``on_commit`` hook, so ``captureOnCommitCallbacks`` can run it. Keys last until the end of the test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from django.db import connections, transaction
 
@@ -40,10 +38,7 @@ from raftcoord.steps.keys.request import KeyOptions, fingerprint_digests, make_k
 from raftcoord.steps.transaction.calls import load_result
 from raftcoord.steps.transaction.order import StepCall, StepOrder, may_have_effect
 from raftcoord.types import Payload, TxId, validate_branch
-
-if TYPE_CHECKING:
-    from raftcoord.client.locks import Lock
-
+lazy from raftcoord.client.locks import Lock
 
 _log: Final = logging.getLogger("raftcoord.steps")
 

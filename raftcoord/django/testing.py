@@ -1,10 +1,8 @@
 """A test cluster and participant stubs for testing a Django project."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest import mock
 
 from django import test
@@ -15,9 +13,7 @@ from raftcoord._internal import versions
 from raftcoord.django import conf, runtime
 from raftcoord.django.test_case_transactions import STUBS
 from raftcoord.errors import ConfigError
-
-if TYPE_CHECKING:
-    from raftcoord.testing.one_node import OneNodeCluster
+lazy from raftcoord.testing.one_node import OneNodeCluster
 
 __all__ = ["TransactionTestCase", "cluster", "stub"]
 

@@ -1,19 +1,14 @@
 """A test cluster for a Flask application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from flask import Flask, current_app, has_app_context
 
 from raftcoord import testing
 from raftcoord.errors import ConfigError
 from raftcoord.flask import runtime
-
-if TYPE_CHECKING:
-    from raftcoord.testing.one_node import OneNodeCluster
+lazy from raftcoord.testing.one_node import OneNodeCluster
 
 __all__ = ["cluster"]
 

@@ -4,19 +4,18 @@ Alembic 1.18 and later load this module as a plugin if raftcoord is installed in
 release, or with ``autogenerate_plugins`` that omit ``alembic.autogenerate.*``, use ``include_name``.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # or reading a signature would import an optional package
 
 # `import alembic` loads this module, so importing Alembic at the top level would be circular.
 import logging
 from collections.abc import Iterator, Mapping
 from types import ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from alembic.autogenerate.api import AutogenContext
-    from alembic.operations.ops import UpgradeOps
-    from alembic.runtime.plugins import Plugin
-    from alembic.util import PriorityDispatchResult
+lazy from alembic.autogenerate.api import AutogenContext
+lazy from alembic.operations.ops import UpgradeOps
+lazy from alembic.runtime.plugins import Plugin
+lazy from alembic.util import PriorityDispatchResult
 
 __all__ = ["include_name"]
 

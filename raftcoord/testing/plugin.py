@@ -1,24 +1,20 @@
 """pytest fixtures, which are registered automatically when raftcoord is installed.
 
-The cluster code is imported on first use, so the plugin does not slow down unrelated tests.
+The cluster code is imported on first use, so the plugin does not slow down unrelated tests. pytest reads every
+name in this module, so none of them can be a lazy import.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # or pytest would load the cluster when it reads the signatures
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Any
 
 import pytest
 
+import raftcoord
 from raftcoord import testing
 from raftcoord.errors import ConfigError, Unavailable
-
-if TYPE_CHECKING:
-    from flask import Flask
-
-    from raftcoord.client.synchronous import Client
-    from raftcoord.testing.one_node import OneNodeCluster
 
 __all__ = [
     "raftcoord_client",
@@ -38,14 +34,14 @@ def raftcoord_resources() -> Mapping[str, str]:
 
 
 @pytest.fixture(scope="session")
-def raftcoord_session_cluster(raftcoord_resources: Mapping[str, str]) -> Iterator[OneNodeCluster]:
+def raftcoord_session_cluster(raftcoord_resources: Mapping[str, str]) -> Iterator[testing.OneNodeCluster]:
     """Provide the cluster that all tests share. Use it in session-scoped fixtures."""
     with testing.cluster(raftcoord_resources) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def raftcoord_cluster(raftcoord_session_cluster: OneNodeCluster) -> Iterator[OneNodeCluster]:
+def raftcoord_cluster(raftcoord_session_cluster: testing.OneNodeCluster) -> Iterator[testing.OneNodeCluster]:
     """Provide the shared cluster, and discard its scheduled failures, keys, steps and tasks after the test."""
     yield raftcoord_session_cluster
     with suppress(ConfigError, Unavailable):  # the test may have removed or stopped its databases
@@ -53,14 +49,14 @@ def raftcoord_cluster(raftcoord_session_cluster: OneNodeCluster) -> Iterator[One
 
 
 @pytest.fixture
-def raftcoord_client(raftcoord_cluster: OneNodeCluster) -> Iterator[Client]:
+def raftcoord_client(raftcoord_cluster: testing.OneNodeCluster) -> Iterator[raftcoord.Client]:
     """Provide a Client for the test cluster, and close it after the test."""
     with raftcoord_cluster.client() as client:
         yield client
 
 
 @pytest.fixture
-def raftcoord_django(transactional_db: None) -> Iterator[OneNodeCluster]:
+def raftcoord_django(transactional_db: None) -> Iterator[testing.OneNodeCluster]:
     """Provide a cluster for Django's test databases, and make ``raftcoord.django.atomic`` use it.
 
     This fixture requires pytest-django.
@@ -96,7 +92,7 @@ def _commits(
 
 
 @pytest.fixture
-def raftcoord_flask(app: Flask) -> Iterator[OneNodeCluster]:
+def raftcoord_flask(app: Any) -> Iterator[testing.OneNodeCluster]:
     """Provide a cluster for the Flask application that your fixture ``app`` returns."""
     from raftcoord.flask.testing import cluster
 

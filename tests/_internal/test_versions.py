@@ -91,7 +91,7 @@ def test_doctor_reports_untested_version(
     assert sum(f"Django {version} is" in row.what for row in run_checks(write_local_config(tmp_path, 1)).rows) == count
 
 
-@pytest.mark.parametrize(("version", "count"), [("3.15.0", 0), ("3.15.9+", 0), ("3.16.0a1", 1)])
+@pytest.mark.parametrize(("version", "count"), [("3.15.0", 1), ("3.15.1", 0), ("3.15.9+", 0), ("3.16.0a1", 1)])
 def test_newer_python_is_untested(version: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "python_version", lambda: version)
     assert len(versions.find_untested("Python")) == count

@@ -57,11 +57,12 @@ FOLDERS = {
 
 EXCEPTIONS = {
     ("raftcoord.errors", "raftcoord.types"),
+    ("raftcoord.testing.plugin", "raftcoord"),
     ("raftcoord.testing.plugin", "raftcoord.django.testing"),
     ("raftcoord.testing.plugin", "raftcoord.flask.testing"),
     ("raftcoord.participants.participant_under_test", "raftcoord.participants.conformance"),
 }
-"""Two annotations, and the frameworks' fixtures in the pytest plugin. A ``__main__`` may import anything too."""
+"""Three annotations, and the frameworks' fixtures in the pytest plugin. A ``__main__`` may import anything too."""
 
 
 @cache

@@ -10,6 +10,7 @@ A branch whose COMMIT would have failed is refused. A violation that existed bef
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
+lazy import sqlite3
 
 from raftcoord.databases.protocols import CannotPrepare, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import (
@@ -101,8 +102,6 @@ def check_no_new_violations(checks: Sequence[ViolationCheck]) -> SqlProgram[None
 
 def _integrity_error() -> Exception:
     """Return the exception that sqlite3 raises if COMMIT finds a violation."""
-    import sqlite3  # some Python builds lack it
-
     error = sqlite3.IntegrityError("FOREIGN KEY constraint failed")
     error.sqlite_errorcode = sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY
     error.sqlite_errorname = "SQLITE_CONSTRAINT_FOREIGNKEY"

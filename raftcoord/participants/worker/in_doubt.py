@@ -44,7 +44,7 @@ The coordinator is queried every few seconds. A suspended coordinator stays conn
 timeout, the branch would hold its locks indefinitely.
 """
 
-PROGRAM: Final = object()
+PROGRAM: Final = sentinel("PROGRAM")
 """A sentinel used as the coordinator of a branch that the client program prepared with ``tx.call``."""
 
 _HEAP_SLACK: Final = 1_024
