@@ -14,6 +14,7 @@ from raftcoord.errors import ConfigError
 
 MINIMUM: Final = {
     "asyncmy": "0.3",  # older versions lack a name that only participants need, so ``require_names`` refuses them
+    "nats-py": "2.17",  # 2.16 logs in without TLS if the server offers none
     "pymongo": "4.21",
     "PyMySQL": "1.2.4",  # 1.1 logs in to a server without TLS, even if the URL requires TLS
     "SQLAlchemy": "2.0.59",  # in 2.0.44, any listener for do_orm_execute applies a query's options to its eager loads

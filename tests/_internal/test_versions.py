@@ -39,7 +39,7 @@ def test_minimum_equals_that_of_the_extras(name: str, minimum: str) -> None:
 
 
 def test_manual_has_the_minimum_versions() -> None:
-    rows = re.findall(r"^\| (\w+) ([\d.]+) \|", (ROOT / "docs/reference/configuration.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| ([\w-]+) ([\d.]+) \|", (ROOT / "docs/reference/configuration.md").read_text(), re.MULTILINE)
     wanted = {name.lower(): minimum for name, minimum in versions.MINIMUM.items() if name != "asyncmy"}
     assert {name.lower(): minimum for name, minimum in rows} == wanted
 

@@ -83,3 +83,13 @@ def test_repeated_scheme_or_login_is_reported(caplog: pytest.LogCaptureFixture) 
 def test_non_string_kafka_setting_is_refused() -> None:
     with pytest.raises(ConfigError, match="cannot be used"):
         broker_for(f"kafka://{HERE}?delivery.report.only.error=true")
+
+
+def test_old_nats_client_is_refused_only_with_tls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would send the password in plain text to a server that offers no TLS."""
+    monkeypatch.setattr("nats.aio.client.__version__", "2.16.1")
+    with pytest.raises(ConfigError, match=r"nats-py 2.16.1 is installed.* 'nats-py>=2.17'"):
+        broker_for(f"tls://{HERE}")
+    broker_for(f"nats://{HERE}").close()
+    monkeypatch.setattr("nats.aio.client.__version__", "0.0.0")  # a frozen program has no metadata
+    broker_for(f"tls://{HERE}").close()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
+from raftcoord._internal.versions import require_minimum
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
@@ -65,6 +66,9 @@ class NatsSubject(common.AsyncAdapter):
         self._servers = [f"{parts.scheme}://{host}" for host in parts.hosts]
         self._announced: list[str] = []
         self._credentials = _credentials(parts)
+        version = nats.aio.client.__version__
+        if (parts.scheme == "tls" or "tls" in self._credentials) and version != "0.0.0":  # 0.0.0: it has no metadata
+            require_minimum("nats-py", version)
         self._client: Any = None
         self._inbox = ""
         """The prefix of the subjects for acknowledgements; "" until the client has subscribed to them."""
