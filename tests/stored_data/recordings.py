@@ -18,8 +18,8 @@ FOLDER: Final = Path(__file__).parent
 DATABASES: Final = ("sqlite", "postgresql", "mariadb")
 FRAMEWORKS: Final = ("django", "fastapi")
 
-_NIGHTLY: Final = ("ec4f9613", "d79149e5", "df373126", "1e9a7d05", "e283da60")
-"""The commits between 7180de2a and df398f54. The default tests that start a node omit them."""
+_NIGHTLY: Final = ("ec4f9613", "d79149e5", "df373126", "1e9a7d05", "e283da60", "e6404e73")
+"""The default tests that start a node omit these commits, because a later one has the same formats."""
 
 
 def list_commits(archive: str) -> list[str]:
