@@ -5,6 +5,8 @@ import re
 from pathlib import Path
 from typing import Final
 
+from tests.judges.releases.commits import PREVIOUS_RELEASE
+from tests.judges.releases.sources import unpack
 from tests.support.pages import sections, table_rows
 from tests.support.paths import ROOT
 
@@ -22,6 +24,12 @@ def _instruction(name: str) -> str:
 ENTRYPOINT: Final[list[str]] = json.loads(_instruction("ENTRYPOINT"))
 HEALTH_CHECK: Final[list[str]] = json.loads(_instruction("HEALTHCHECK").partition(" CMD ")[2])
 IMAGE_ENVIRONMENT: Final = dict(each.split("=", 1) for each in _instruction("ENV").split())
+
+
+def unpack_previous_chart(directory: Path) -> Path:
+    """Link the previous release into a new folder in ``directory``, and return its chart."""
+    (release := directory / "release").mkdir()
+    return unpack(PREVIOUS_RELEASE, release, "docs") / CHART.relative_to(ROOT)
 
 
 def documented_commands(heading: str) -> list[str]:

@@ -18,9 +18,9 @@ import pytest
 import yaml
 
 from raftcoord.config import Config
-from tests.deploy.files import CHART, CONTAINERFILE, DEPLOY
+from tests.deploy.files import CHART, CONTAINERFILE, DEPLOY, unpack_previous_chart
 from tests.deploy.rendering import pod_specs, render_chart
-from tests.deploy.sandbox import output_of, skip_without
+from tests.deploy.sandbox import PATH, output_of, skip_without
 from tests.support.paths import ROOT
 
 HOOK = runpy.run_path(str(CHART / "files" / "prepare.py"))
@@ -324,6 +324,31 @@ def test_hook_needs_no_api_server_with_an_issuer_and_no_store(monkeypatch: pytes
     monkeypatch.setenv("PLAN", json.dumps(render_plan("--set", "found=false,tls.issuerRef.name=ca")))
     monkeypatch.delitem(HOOK["store"].__globals__, "request")
     HOOK["prepare"]()
+
+
+@pytest.mark.cluster
+@pytest.mark.usefixtures("client")
+def test_hook_of_previous_chart_runs_on_this_release(
+    stored: dict[str, Any], config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An operator can change the image alone, so that the chart's scripts are older than the package."""
+    chart = unpack_previous_chart(tmp_path)
+    hook = runpy.run_path(str(chart / "files" / "prepare.py"))
+    monkeypatch.setitem(hook["store"].__globals__, "request", HOOK["store"].__globals__["request"])
+    monkeypatch.setenv("PATH", PATH)
+    job = pod_specs(render_chart("raftcoord", chart))["Job/raftcoord-prepare"]
+    plan = json.loads(job["containers"][0]["env"][0]["value"])
+    keys = []
+    for changes in {}, {"generation": 2, "revoke": ["node:raftcoord-0"]}:
+        monkeypatch.setenv("PLAN", json.dumps(plan | changes))
+        hook["prepare"]()
+        keys.append(stored["raftcoord-tls-node-0"]["data"]["tls.key"])
+    assert keys[0] != keys[1]
+
+    running = hook["read_status"]("-c", str(config.path))
+    assert hook["has_ledger"](running)
+    with pytest.raises(SystemExit, match="would stop members"):  # the node's name is not one of the chart's
+        hook["check_change"](plan, running, None)
 
 
 @pytest.fixture

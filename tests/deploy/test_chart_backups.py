@@ -19,7 +19,7 @@ from raftcoord.config import Config
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.principals import Principal
-from tests.deploy.files import CHART
+from tests.deploy.files import CHART, unpack_previous_chart
 from tests.deploy.sandbox import PATH
 from tests.support.until import until
 from tests.tls.cert_manager import new_issuer, pem
@@ -35,13 +35,19 @@ def write_secret(directory: Path, authority: Authority) -> None:
 
 
 @pytest.fixture
-def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def chart(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The chart of this release, unless a test's parameter is "previous"."""
+    return unpack_previous_chart(tmp_path) if getattr(request, "param", "") == "previous" else CHART
+
+
+@pytest.fixture
+def script(chart: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A copy of the script whose store is running, with its files and log in ``tmp_path``."""
     authority = Authority.init(tmp_path / "authority", "shop")
     for name in ("previous", "certs"):
         write_secret(tmp_path / name, authority)
     (tmp_path / "backups").mkdir()
-    text = (CHART / "files" / "backups.py").read_text().replace("7701", str(find_free_ports(1)[0]))
+    text = (chart / "files" / "backups.py").read_text().replace("7701", str(find_free_ports(1)[0]))
     text = text.replace("/var/lib/raftcoord-backups", f"{tmp_path}/backups")
     path, log = tmp_path / "backups.py", tmp_path / "log"
     path.write_text(text.replace("/etc/raftcoord/backups", f"{tmp_path}/certs"))
@@ -56,6 +62,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("chart", ["this", "previous"], indirect=True)
 def test_store_keeps_only_complete_backups(
     script: Path, config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

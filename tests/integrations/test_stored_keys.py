@@ -74,5 +74,5 @@ def test_new_keys_have_one_unchanged_hash_that_previous_release_replays(tmp_path
     assert query(file, hashes) == [row for row in recorded if row[0] not in refused]
     assert query(file, "SELECT request_key FROM rc_keys WHERE operation <> 'HTTP request ' || fingerprint") == []
     same, other = run_site(file, "tea", "ale", source=unpack(PREVIOUS_RELEASE, tmp_path, "cli"))
-    assert same == {key: "ran" if key in refused else "replayed" for key in responses}
-    assert other == dict.fromkeys(responses, "422")
+    assert same == {key: "400" if key in refused else "replayed" for key in responses}
+    assert other == {key: "400" if key in refused else "422" for key in responses}

@@ -1,3 +1,3 @@
 """The commit from which a rolling upgrade must work, and whose manual's programs must run."""
 
-PREVIOUS_RELEASE = "df398f54"
+PREVIOUS_RELEASE = "3ffc3191"

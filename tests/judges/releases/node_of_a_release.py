@@ -10,20 +10,19 @@ MODULE = "tests.judges.releases.node_of_a_release"
 FIRST = "RAFTCOORD_FIRST_RELEASE"
 """The variable with the source of the release that runs where none was chosen."""
 
-
-_FOUND_AT_VERSION_6 = """
+_FOUND_AT_VERSION = """
 from raftcoord.node import retention
 
-retention.highest_common_version = lambda others: 6
+retention.highest_common_version = lambda others: {version}
 """
 
 
-def found_at_version_6(source: Path) -> Path:
-    """Make the release in ``source`` found its clusters at version 6, and return ``source``.
+def found_at_version(version: int, source: Path) -> Path:
+    """Make the previous release, which is in ``source``, found its clusters at ``version``. Return ``source``.
 
-    A cluster stays at that version until someone runs ``raftcoord upgrade``. The nodes still support version 7.
+    A cluster stays at that version until someone runs ``raftcoord upgrade``. The nodes still support the later ones.
     """
-    (source / "sitecustomize.py").write_text(_FOUND_AT_VERSION_6, encoding="utf-8")
+    (source / "sitecustomize.py").write_text(_FOUND_AT_VERSION.format(version=version), encoding="utf-8")
     return source
 
 

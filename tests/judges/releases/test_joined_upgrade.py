@@ -18,7 +18,7 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.databases.banks import PostgreSqlBank
 from tests.judges.releases.commits import PREVIOUS_RELEASE
-from tests.judges.releases.node_of_a_release import FIRST, MODULE, choose, found_at_version_6
+from tests.judges.releases.node_of_a_release import FIRST, MODULE, choose, found_at_version
 from tests.judges.releases.sources import ROOT, python_of, unpack
 from tests.support.shell import raftcoord
 from tests.support.until import until
@@ -122,7 +122,7 @@ def test_upgrade_rotation_and_stops_lose_no_order(
             shop.switch_to(service)
             start_node(name, rotating)
 
-    previous = found_at_version_6(unpack(PREVIOUS_RELEASE, tmp_path_factory.mktemp("release")))
+    previous = found_at_version(6, unpack(PREVIOUS_RELEASE, tmp_path_factory.mktemp("release")))
     rotating, path = tmp_path_factory.mktemp("rotating"), tmp_path / "cluster.yaml"
     (rotating / "raftcoord").symlink_to(ROOT / "raftcoord")
     (rotating / "sitecustomize.py").write_text(_FAST_ROTATION)

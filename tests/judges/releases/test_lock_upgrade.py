@@ -1,4 +1,4 @@
-"""Joined services keep their locks while a cluster of the previous release is upgraded from version 6 to 7."""
+"""Joined services keep their locks while a cluster of the previous release is upgraded from version 6."""
 
 import subprocess
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.client.txn.joined.locking_shop import REPAIRED, Shop, wait_for_resolver
 from tests.databases.banks import PostgreSqlBank
 from tests.judges.releases.commits import PREVIOUS_RELEASE
-from tests.judges.releases.node_of_a_release import FIRST, MODULE, choose, found_at_version_6
+from tests.judges.releases.node_of_a_release import FIRST, MODULE, choose, found_at_version
 from tests.judges.releases.sources import ROOT, python_of, unpack
 from tests.support.until import until
 
@@ -69,7 +69,7 @@ def test_held_kept_and_awaited_locks_survive_the_upgrade(
         shop.call(tx, "points", lambda _: tokens.extend(map(get_token, ("kept", "held"))))
         assert not any(each.done() for each in waiters)
 
-    old = found_at_version_6(unpack(PREVIOUS_RELEASE, tmp_path_factory.mktemp("release")))
+    old = found_at_version(6, unpack(PREVIOUS_RELEASE, tmp_path_factory.mktemp("release")))
     waiters, tokens = list[Any](), list[int]()
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv(FIRST, str(old))

@@ -1,16 +1,16 @@
 """The programs in the previous release's README and guides run on this code, except as the upgrade steps say.
 
-The blocks come from that commit, so editing today's manual cannot hide a break. Each page has a function in ``manual``.
-It supplies what the page leaves to the reader, runs the blocks in new processes against real nodes and databases, and
-checks their results. Every Python block must be used. Only addresses and names of the reader's servers are replaced.
+The blocks come from that commit, so editing today's manual cannot hide a break. Each page has functions in ``manual``.
+They supply what the page leaves to the reader, run the blocks in new processes against real nodes and databases, and
+check their results. Every Python block must be used. Only addresses and names of the reader's servers are replaced.
 
 These parts do not run:
 
 - The blocks in ``OUTLINES``, which are not complete programs.
 - Shell commands that install or configure other software, or that need several hosts. Most guides use a test cluster
-  of one node instead of ``raftcoord init`` and ``raftcoord up``, which the README runs.
-- The README's ``scripts/demo`` and ``scripts/test``, which belong to their own commit. Its drill is only a dry run, and
-  the participants guide's drill is left out, because each takes too long.
+  of one node instead of ``raftcoord init`` and ``raftcoord up``, which the README and the first cluster run.
+- The README's ``scripts/demo`` and ``scripts/test``, which belong to their own commit. The drills are only dry runs,
+  because they take too long.
 - The reference, and the examples that no guide builds on.
 """
 
@@ -24,15 +24,7 @@ from tests.judges.releases.manual import databases, django_sites, participants, 
 from tests.judges.releases.manual.project import Manual, Project, UpgradeStep
 from tests.judges.releases.sources import ROOT, unpack
 
-_SEND_UUID = "Send a random UUID as the key"
-UPGRADE_STEPS: tuple[UpgradeStep, ...] = (
-    UpgradeStep(_SEND_UUID, "tutorial", "order-4711", django_sites.RANDOM_KEY),
-    UpgradeStep(_SEND_UUID, "tutorial", 'key="k"', f'key="{django_sites.RANDOM_KEY}"'),
-    UpgradeStep(_SEND_UUID, "services", '"Idempotency-Key": "1"', f'"Idempotency-Key": "{django_sites.RANDOM_KEY}"'),
-    UpgradeStep(
-        "`RAFTCOORD_COMMIT_AFTER_UNDO` in Flask", "flask", 'app.config["RAFTCOORD_COMMIT_AFTER_UNDO"] = False\n', ""
-    ),
-)
+UPGRADE_STEPS: tuple[UpgradeStep, ...] = ()
 """The exceptions. Each quotes a step from the changelog's first section, and applies it to a page's programs.
 
 For example: ``UpgradeStep("Call it on `client.admin`", "locks", "client.held_locks(", "client.admin.held_locks(")``.
@@ -41,36 +33,31 @@ For example: ``UpgradeStep("Call it on `client.admin`", "locks", "client.held_lo
 OUTLINES = {"services": "def take(cart: Cart, session: SessionDep): ..."}
 """A line of each block that only outlines a program, keyed by page."""
 
-PAGES: dict[str, Callable[[Project], None]] = {
-    "README": participants.follow_readme,
-    "changing-steps": steps.follow_changing_steps,
-    "concepts": participants.follow_concepts,
-    "custom-participant": participants.follow_custom_participant,
-    "databases": databases.follow_databases,
-    "django": django_sites.follow_django,
-    "exactly-once": databases.follow_exactly_once,
-    "fastapi": web.follow_fastapi,
-    "flash-sale": django_sites.follow_flash_sale,
-    "flask": web.follow_flask,
-    "frameworks": databases.follow_frameworks,
-    "grpc": web.follow_grpc,
-    "locks": databases.follow_locks,
-    "models": participants.follow_models,
-    "mongodb": participants.follow_mongodb,
-    "outbox": databases.follow_outbox,
-    "participants": participants.follow_participants,
-    "payments": django_sites.follow_payments,
-    "quickstart": databases.follow_quickstart,
-    "redis": participants.follow_redis,
-    "saga": participants.follow_saga,
-    "services": django_sites.follow_services,
-    "snapshots": databases.follow_snapshots,
-    "sqlalchemy": databases.follow_sqlalchemy,
-    "steps": steps.follow_steps,
-    "stripe": steps.follow_stripe,
-    "test-your-program": steps.follow_test_your_program,
-    "tutorial": django_sites.follow_tutorial,
+PAGES: dict[str, list[Callable[[Project], None]]] = {
+    "README": [participants.follow_readme],
+    "checkout": [participants.follow_checkout],
+    "custom-participant": [participants.follow_custom_participant],
+    "databases": [databases.follow_databases],
+    "django": [django_sites.follow_django, django_sites.follow_example_shop],
+    "fastapi": [web.follow_fastapi],
+    "first-cluster": [participants.follow_first_cluster],
+    "flask": [web.follow_flask],
+    "frameworks": [databases.follow_frameworks],
+    "locks": [databases.follow_locks, databases.follow_snapshots],
+    "models": [participants.follow_models],
+    "mongodb": [participants.follow_mongodb],
+    "outbox": [databases.follow_outbox, databases.follow_participant_outbox],
+    "participants": [participants.follow_participants],
+    "payments": [steps.follow_stripe, django_sites.follow_payments, django_sites.follow_flash_sale],
+    "quickstart": [databases.follow_quickstart],
+    "redis": [participants.follow_redis],
+    "saga": [participants.follow_saga],
+    "services": [django_sites.follow_services, web.follow_grpc],
+    "sqlalchemy": [databases.follow_sqlalchemy],
+    "steps": [steps.follow_steps, databases.follow_consumer],
+    "test-your-program": [steps.follow_test_your_program],
 }
+"""The functions that follow each page. Each begins in an empty directory."""
 
 
 @pytest.fixture(scope="module")
@@ -85,15 +72,19 @@ def manual(tmp_path_factory: pytest.TempPathFactory) -> Manual:
 def test_programs_of_previous_manual_run(
     page: str, manual: Manual, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    with Project(manual, page, tmp_path, request) as project:
-        PAGES[page](project)
-        if page in OUTLINES:
-            project.block(OUTLINES[page])
-    assert [each for each in manual.list_programs(page) if each not in project.used] == []
+    used = set()
+    for follow in PAGES[page]:
+        (directory := tmp_path / follow.__name__).mkdir()
+        with Project(manual, page, directory, request) as project:
+            follow(project)
+            if page in OUTLINES:
+                project.block(OUTLINES[page])
+        used |= project.used
+    assert [each for each in manual.list_programs(page) if each not in used] == []
 
 
 def test_every_page_with_a_program_is_followed(manual: Manual) -> None:
-    assert manual.list_pages_with_programs() == sorted(PAGES)
+    assert [page for page in manual.list_pages_with_programs() if page not in PAGES] == []
 
 
 def test_changelog_has_the_step_of_every_exception() -> None:

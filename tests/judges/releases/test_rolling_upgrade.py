@@ -30,7 +30,7 @@ from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.rig.banks import read_books
 from raftcoord.tools.drills.rig.cluster import DrillCluster
 from tests.judges.releases.commits import PREVIOUS_RELEASE
-from tests.judges.releases.node_of_a_release import FIRST, MODULE, choose, chosen_for, found_at_version_6
+from tests.judges.releases.node_of_a_release import FIRST, MODULE, choose, chosen_for, found_at_version
 from tests.judges.releases.sources import ROOT, unpack
 
 pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
@@ -181,17 +181,19 @@ def raising(was: int, version: int) -> FaultAction:
 def test_rolling_upgrade_and_downgrade_under_load(
     before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run(monkeypatch, tmp_path, before, 50, rolling_to(ROOT), rolling_to(before), rolling_to(ROOT))
+    """The previous release supports the newest version, so raising the version does not end the way back."""
+    acts = (rolling_to(ROOT), raising(7, NEWEST), rolling_to(before), rolling_to(ROOT))
+    run(monkeypatch, tmp_path, found_at_version(7, before), 50, *acts)
 
 
 @pytest.mark.nightly
-def test_downgrade_works_before_and_after_version_6_is_raised(
-    before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("version", [6, 7])
+def test_downgrade_works_before_and_after_the_version_is_raised(
+    before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
-    """The previous release supports versions 6 and 7. There is no way back from a later one."""
     there, back = rolling_to(ROOT), rolling_to(before)
-    acts = (there, back, raising(6, 7), there, back, there, raising(7, NEWEST))
-    run(monkeypatch, tmp_path, found_at_version_6(before), 50, *acts)
+    acts = (there, back, raising(version, NEWEST), there, back)
+    run(monkeypatch, tmp_path, found_at_version(version, before), 50, *acts)
 
 
 @pytest.mark.nightly

@@ -24,37 +24,45 @@ def follow_quickstart(project: Project) -> None:
 
 
 def follow_databases(project: Project) -> None:
-    shop = project.block("# shop.py")
-    assert project.run_python(shop) == "order 1\n"
-    with_block = shop.rpartition("    print(")[0] + indent(project.block("python block") + "print(order_id)", "    ")
-    assert project.run_python(with_block) == "2\n"
-    project.save("shop.py")
-    assert "Refused: sold out" in project.run("! python shop.py 2>&1")
-    assert project.query("orders.db", "SELECT count(*) FROM orders") == [(2,)]
-
     billing, orders = (project.create_database(kind, *_ACCOUNTS) for kind in ("postgresql", "mariadb"))
     changes = {
         "postgresql://app@db1.example.org:5432/shop": billing,
         "mariadb://app@db2.example.org:3306/shop": orders,
         'host="db2.example.org", port=3306, user="app", database="shop"': f"**{to_pymysql_options(orders)}",
-        "raftcoord-data": "transfer-data",
     }
     transfer = replaced(project.block("python transfer"), changes)
     assert project.run_python(transfer) == "committed in both\n"
+    with_block = {"    client.run(transfer, timeout=10)\n": indent(project.block("python block"), "    ")}
+    assert project.run_python(replaced(transfer, with_block)) == "committed in both\n"
     arguments = '{"billing": pg, "orders": my}, ("orders", "alice"), ("billing", "alice"), 3'
     changes = {
         "with Client.local": project.block("python ordered transfer") + "with Client.local",
         "client.run(transfer,": f"client.run(lambda tx: transfer(tx, {arguments}),",
     }
     assert project.run_python(replaced(transfer, changes)) == "committed in both\n"
-    assert [project.query(url, _BALANCE) for url in (billing, orders)] == [[(93,)], [(107,)]]
+    assert [project.query(url, _BALANCE) for url in (billing, orders)] == [[(83,)], [(117,)]]
 
 
-def follow_exactly_once(project: Project) -> None:
+_CONSUME_TWICE = """
+from types import SimpleNamespace
+from psycopg_pool import ConnectionPool
+from raftcoord import Client
+
+message = SimpleNamespace(id="m1", customer="alice", amount=10, ack=lambda: print("acknowledged"))
+with (
+    ConnectionPool(databases["billing"]) as billing_pool,
+    ConnectionPool(databases["orders"]) as orders_pool,
+    Client.local("raftcoord-data", resources=databases, home="orders") as client,
+):
+    consume(client, [message, message])
+"""
+
+
+def follow_consumer(project: Project) -> None:
     billing = project.create_database("postgresql", *_ACCOUNTS)
     orders = project.create_database("postgresql", "CREATE TABLE orders (message TEXT, amount INTEGER)")
-    urls = {"postgresql://app@localhost/billing": billing, "postgresql://app@localhost/orders": orders}
-    program = project.block("python consume databases") + replaced(project.block("python deliver twice"), urls)
+    databases = {"billing": billing, "orders": orders}
+    program = f"{project.block('python consume databases')}databases = {databases}{_CONSUME_TWICE}"
     assert project.run_python(program) == "acknowledged\n" * 2
     assert project.query(billing, _BALANCE) == [(90,)]
     assert project.query(orders, "SELECT * FROM orders") == [("m1", 10)]
@@ -73,9 +81,19 @@ def follow_locks(project: Project) -> None:
     wait_for_balances(project, stock=999, billing=1001)
 
 
+_TWO_FILES = """
+import sqlite3, raftcoord
+
+billing, orders = sqlite3.connect("billing.db"), sqlite3.connect("orders.db")
+client = raftcoord.Client.from_env()
+"""
+
+
 def follow_snapshots(project: Project) -> None:
-    project.save("accounts.py", "report.py")
-    assert project.run(project.block("sh snapshot")).endswith("total: 200\n")
+    statements = ("PRAGMA journal_mode = WAL", *_ACCOUNTS)
+    urls = {name: project.create_database("sqlite", *statements, name=name) for name in ("billing", "orders")}
+    project.start_cluster(**urls)
+    assert project.run_python(_TWO_FILES + project.block("python snapshot")) == "total: 200\n"
 
 
 def follow_outbox(project: Project) -> None:
@@ -89,6 +107,19 @@ def follow_outbox(project: Project) -> None:
     until(lambda: server.db.xlen("orders"), "the relay sends the message")
     assert project.run(project.block("sh consume")).count("invoice for alice\n") == 1
     assert project.query("shop.db", "SELECT * FROM invoices") == [("alice",)]
+
+
+def follow_participant_outbox(project: Project) -> None:
+    client = project.start_cluster()
+    confirm = "    def confirm(self, connection, order):\n"
+    changes = {confirm: confirm + indent(project.block("python put"), "        ")}
+    seats = replaced(project.block("\n# seats.py", "participants"), changes)
+    project.write({"seats.py": f"from raftcoord.outbox import put\n{seats}"})
+    project.save("run_seats.py", page="participants")
+    project.start("python run_seats.py")
+    project.run(project.block("outbox init seats").partition("raftcoord outbox run")[0])
+    assert client.submit({"seats": {"seat": "A1", "guest": "alice"}}, wait="completed")
+    assert project.query("seats.db", "SELECT topic, message_key FROM rc_outbox") == [("mail", "alice")]
 
 
 _USERS = """
@@ -106,14 +137,16 @@ class Address(Base):
     __tablename__ = "addresses"
     id, user_id, email_address = Column(Integer, primary_key=True), Column(Integer), Column(Text)
 """
-_ROLLED_BACK = """
-import program
+_LOCK_USER = """
+from sqlalchemy import select
+from sqlalchemy.orm import relationship, selectinload
+from program import Address, User, billing, client, orders
 
-with rolled_back() as session:
-    program.sign_up(session)
-    session.commit()
-    assert session.query(User).count() == 2
-program.client.close()
+user_id, User.wallet = 1, relationship(Address, primaryjoin="User.id == foreign(Address.user_id)", viewonly=True)
+with Session(client=client, binds={User: billing, Address: orders}) as session:
+BLOCK
+    print(user.name, len(user.wallet))
+client.close()
 """
 _MIGRATION = """
 import os, sqlalchemy
@@ -122,12 +155,12 @@ from alembic.config import Config
 from alembic.runtime.environment import EnvironmentContext
 from model import User
 
-metadata = sqlalchemy.MetaData()
-User.__table__.to_metadata(metadata)
+target_metadata = sqlalchemy.MetaData()
+User.__table__.to_metadata(target_metadata)
 context = EnvironmentContext(Config(), None, fn=lambda *_: [])
-with sqlalchemy.create_engine(os.environ["BILLING_URL"]).connect() as connection:
-    run_migrations(context, connection, metadata)
-    print(compare_metadata(context.get_context(), metadata))
+connection = sqlalchemy.create_engine(os.environ["BILLING_URL"]).connect()
+BLOCK
+print(compare_metadata(context.get_context(), target_metadata))
 """
 
 
@@ -138,10 +171,13 @@ def follow_sqlalchemy(project: Project) -> None:
     project.start_cluster(billing=billing, orders=orders)
     project.environment |= {"BILLING_URL": _for_sqlalchemy(billing), "ORDERS_URL": _for_sqlalchemy(orders)}
     project.write({"model.py": _USERS, "program.py": project.block("def sign_up")})
-    assert "committed=True" in project.run_python(project.block("def rolled_back") + _ROLLED_BACK)
+    lock_user = _LOCK_USER.replace("BLOCK", indent(project.block("populate_existing"), "    "))
+    printed = project.run_python(project.block("python sqlmodel") + lock_user)
+    assert "committed=True" in printed
+    assert printed.endswith("spongebob 1\n")
     assert project.query(billing, "SELECT id, name FROM users") == [(1, "spongebob")]
     assert project.query(orders, "SELECT user_id, email_address FROM addresses") == [(1, "s@example.org")]
-    assert project.run_python(project.block("python alembic") + _MIGRATION) == "[]\n"
+    assert project.run_python(_MIGRATION.replace("BLOCK", project.block("python alembic"))) == "[]\n"
 
     users = project.create_database("sqlite", "CREATE TABLE users (name TEXT)", name="users")
     del project.environment["RAFTCOORD_CONFIG"]

@@ -4,15 +4,11 @@ import shutil
 from textwrap import indent
 from urllib.parse import urlsplit
 
-import httpx
-
 from raftcoord.processes.ports import find_free_ports
 from tests.judges.releases.manual.project import PYTEST, Project, replaced
 from tests.judges.releases.manual.steps import count_stripe_refunds, save_payments, start_mock_stripe
 from tests.judges.releases.manual.web import save_flask_app
 from tests.support.until import until
-
-RANDOM_KEY = "5b0e7c1a-9d34-4f6b-8a21-c7e5d90f3b48"
 
 _SETTINGS = """
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["*"], "urls"
@@ -45,25 +41,11 @@ def _route(**views: str) -> str:
     return f"from django.urls import path\n{imports}urlpatterns = [{routes}]\n"
 
 
-def follow_tutorial(project: Project) -> None:
-    def buy() -> object:
-        form = {"item": "tea", "card": "visa"}
-        return web.post("/orders", data=form, headers={"Idempotency-Key": RANDOM_KEY}).json()
-
+def follow_example_shop(project: Project) -> None:
     shutil.copytree(project.manual.examples / "django_shop", project.path, dirs_exist_ok=True)
-    settings = replaced((project.path / "shop/settings.py").read_text(), {'"raftcoord.django", ': ""})
-    project.write({"shop/settings.py": settings + project.block("INSTALLED_APPS")})
-    project.write({name: project.block(f"python {name}") for name in ("shop/views.py", "shop/tests.py")})
+    assert project.block("python shop/views.py") in project.example("django_shop/shop/views.py")
+    project.write({"shop/tests.py": project.block("python shop/tests.py")})
     assert "Ran 2 tests" in project.run("python manage.py test 2>&1")
-
-    provider_port, port = find_free_ports(2)
-    project.environment["PROVIDER_URL"] = f"http://127.0.0.1:{provider_port}"
-    project.start(f"python mock_provider.py {provider_port}", ready="")
-    project.run(project.block("manage.py migrate").partition("python mock_provider.py")[0])
-    project.start(f"python manage.py runserver --noreload 127.0.0.1:{port}", ready="Quit the server")
-    web = project.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False))
-    assert buy() == buy() == {"order": 1}
-    assert "COMMIT" in project.run(project.block("raftcoord txn why"))
 
 
 _ORDER = """
@@ -74,13 +56,7 @@ class Order(models.Model):
 """
 _DJANGO_SETTINGS = """
 INSTALLED_APPS += ["raftcoord.django", "shop"]
-RAFTCOORD = {"URL": "none"}
 DATABASES["default"]["TEST"] = {"NAME": "test.db"}
-"""
-_ADMIN_ROUTE = """
-from django.contrib import admin
-
-urlpatterns.append(path("admin/", admin.site.urls))
 """
 _DJANGO_TESTS = """
 import re
@@ -92,7 +68,7 @@ from shop.models import Order
 class Guide(TransactionTestCase):
     def setUp(self):
         provider.reset()
-        self.client.force_login(User.objects.create(is_staff=True, is_superuser=True))
+        self.client.force_login(User.objects.create())
 
     def check_one_order(self):
         self.cluster.settle()
@@ -109,10 +85,6 @@ class Guide(TransactionTestCase):
         sent = [self.client.post("/form", hidden | {"card": card}) for card in ("declined", "visa", "visa", "other")]
         self.assertEqual([each.status_code for each in sent], [200, 302, 302, 422])
         self.check_one_order()
-
-    def test_admin(self):
-        link = re.search(r'href="(/admin/\\w+/job/)"', self.client.get("/admin/").content.decode())[1]
-        self.assertEqual(self.client.get(link).status_code, 200)
 """
 
 
@@ -120,21 +92,19 @@ def follow_django(project: Project) -> None:
     save_payments(project)
     project.run("python -m django startproject mysite .")
     settings = (project.path / "mysite/settings.py").read_text()
-    urls = _route(buy="shop.views.buy", form="shop.views.checkout")
     project.write(
         {
-            "mysite/settings.py": settings + _DJANGO_SETTINGS,
-            "mysite/urls.py": urls + _ADMIN_ROUTE,
+            "mysite/settings.py": settings + _DJANGO_SETTINGS + project.block("python django setting"),
+            "mysite/urls.py": _route(buy="shop.views.buy", form="shop.views.checkout"),
             "shop/__init__.py": "",
             "shop/models.py": _ORDER,
             "shop/views.py": project.block("python django_checkout") + project.block("python forms"),
-            "shop/admin.py": project.block("python shop/admin.py"),
-            "shop/templates/checkout.html": "{% csrf_token %}{% load raftcoord %}{% idempotency_key %}",
+            "shop/templates/checkout.html": project.block("html django form"),
             "shop/templates/error.html": "",
             "shop/tests.py": _DJANGO_TESTS,
         }
     )
-    assert "Ran 3 tests" in project.run("python manage.py test shop 2>&1")
+    assert "Ran 2 tests" in project.run("python manage.py test shop 2>&1")
 
 
 _ITEM = """
@@ -143,24 +113,10 @@ from django.db import models
 class Item(models.Model):
     name, amount = models.TextField(), models.IntegerField()
 """
-_BACKORDER = """
-class Backorder(models.Model):
-    order, status = models.ForeignKey(Order, models.CASCADE), models.IntegerField()
-"""
-_BACKORDER_VIEW = """
-from orders.models import Backorder
-
-@atomic
-def backorder(request):
-    order, cart = Order.objects.create(item="backorder"), ["tea"]
-BLOCK
-    return JsonResponse({})
-"""
 _PLACE_ORDERS = """
 for key in "112":
     response = Client().post("/checkout", {"item": "tea"}, headers={"Idempotency-Key": key * 32})
     print(response.status_code, response.json().get("left"))
-print(Client().post("/backorder").status_code)
 """
 _SERVICE_TEST = """
 from raftcoord.django.testing import TransactionTestCase
@@ -208,16 +164,15 @@ def follow_services(project: Project) -> None:
     checkout = replaced(project.block("# orders/views.py"), {":8001/": f":{port}/"})
     project.write(
         {
-            "orders/models.py": _ORDER + _BACKORDER,
-            "orders/views.py": checkout + insert(_BACKORDER_VIEW, "except Declined", 1),
+            "orders/models.py": _ORDER,
+            "orders/views.py": checkout,
             "orders/tests.py": insert(_CALLER_TEST, "mock.patch", 2),
-            "urls.py": _route(checkout="orders.views.checkout", backorder="orders.views.backorder"),
+            "urls.py": _route(checkout="orders.views.checkout"),
         }
     )
     assert "Ran 1 test" in project.run("python -m django test orders 2>&1")
-    assert project.run_python(_SETUP + _PLACE_ORDERS) == "201 {'tea': 0}\n201 {'tea': 0}\n409 None\n200\n"
-    assert project.query(orders, "SELECT item FROM orders_order ORDER BY id") == [("tea",), ("backorder",)]
-    assert project.query(orders, "SELECT status FROM orders_backorder") == [(409,)]
+    assert project.run_python(_SETUP + _PLACE_ORDERS) == "201 {'tea': 0}\n201 {'tea': 0}\n409 None\n"
+    assert project.query(orders, "SELECT item FROM orders_order ORDER BY id") == [("tea",)]
     assert project.query(stock, "SELECT amount FROM stock_item") == [(0,)]
 
 
@@ -231,6 +186,19 @@ while buy("2", "visa") != 201:  # a worker releases the first buyer's hold
     assert time.monotonic() < deadline
     time.sleep(0.05)
 print(buy("2", "visa"), buy("3", "visa"), len(provider.charges), len(provider.refunds))
+"""
+_SALE_VIEW = """
+from django.http import JsonResponse
+from payments import charge
+from raftcoord.django import Refused, atomic, tx
+from shop.models import Order, take_unit
+
+@atomic(key="Idempotency-Key", timeout=30)
+def buy(request, item):
+    if not take_unit(item):
+        raise Refused("sold out")
+    order = Order.objects.create(item=item, charge=tx.step(charge, request.POST["card"], 950))
+    return JsonResponse({"order": order.id}, status=201)
 """
 _DJANGO_SALE = """
 from shop import models
@@ -274,20 +242,19 @@ def buy(key, card):
 def follow_flash_sale(project: Project) -> None:
     save_payments(project)
     project.environment["RAFTCOORD_URL"] = "none"
-    project.write(
-        {"shop/views.py": project.block("python django sale"), "urls.py": _route(**{"<int:item>": "shop.views.buy"})}
-    )
-    for recipe in ("units", "holds"):
-        alias = project.block("django alias for holds") if recipe == "holds" else ""
+    project.write({"shop/views.py": _SALE_VIEW, "urls.py": _route(**{"<int:item>": "shop.views.buy"})})
+    recipes = {"units": project.block("python django units"), "holds": project.example("flash_sale/django_holds.py")}
+    for recipe, models in recipes.items():
+        alias = project.example("flash_sale/django_settings.py") if recipe == "holds" else ""
         _write_settings(project, "shop", project.create_database("postgresql"), alias)
-        project.write({"shop/models.py": project.block(f"python django {recipe}") + _ORDER})
+        project.write({"shop/models.py": models + _ORDER})
         assert project.run_python(_SETUP + _DJANGO_SALE + _SELL) == "201 409 1 0\n"
 
         url = project.create_database("postgresql").replace(":", "+psycopg:", 1)
         project.write(
             {"db.py": f"from sqlalchemy.orm import declarative_base\nBase, URL = declarative_base(), {url!r}"}
         )
-        program = project.block(f"python sqlalchemy {recipe}") + _SQLALCHEMY_SALE + _SELL
+        program = project.example(f"flash_sale/sqlalchemy_{recipe}.py") + _SQLALCHEMY_SALE + _SELL
         assert project.run_python(program) == "201 409 1 0\n"
 
 
@@ -344,7 +311,8 @@ def follow_payments(project: Project) -> None:
     url = project.create_database("postgresql")
     stripe = f"import stripe\nstripe.api_base = {start_mock_stripe(project)!r}\n"
     _write_settings(project, "shop", url, stripe + "RAFTCOORD = {'URL': 'none'}")
-    project.save("shop/merchants.py", "shop/payments.py", "shop/views.py")
+    project.save("shop/merchants.py", "shop/views.py")
+    project.write({"shop/payments.py": project.example("stripe_shop/merchant_payments.py")})
     project.write({"shop/models.py": _MERCHANTS, "urls.py": _route(**{"<int:merchant_id>": "shop.views.buy"})})
     project.write({"pay.py": _SETUP + _PAY_MERCHANT + "import signal\nsignal.pause()"})
     project.start("python pay.py 2> errors", ready="402 201 201\n500\n")

@@ -2,6 +2,7 @@
 
 import importlib.util
 import re
+import shutil
 from subprocess import Popen
 
 from raftcoord import Client
@@ -16,25 +17,37 @@ for _ in $(seq 2400); do [ "$(grep -c ' ready$' accounts.log)" = 2 ] && break; s
 """
 
 
+def _run_with_accounts(project: Project, script: str) -> str:
+    """Run commands that start the README's two accounts, and wait until those are ready."""
+    start = "python account.py alice & python account.py bob &\n"
+    logged = "touch accounts.log\n" + start.replace(" &", " >> accounts.log &") + _WAIT_FOR_ACCOUNTS
+    project.save("account.py", page="README")
+    return project.run("trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n" + replaced(script, {start: logged}))
+
+
+def _list_commands(project: Project) -> list[str]:
+    return [each.code for each in project.manual.list_blocks(project.page) if each.fence == "sh"]
+
+
 def follow_readme(project: Project) -> None:
-    project.save("account.py", "send.py", "purchase.py")
-    project.write({"opening.py": project.block("both services, or neither") + "print('opening', outcome.state)"})
-    commands = [each.code for each in project.manual.list_blocks("README") if each.fence == "sh"]
-    script = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n" + "".join(commands[1:])  # the first runs these tests
-    changes = {
-        "python account.py alice &": "touch accounts.log\npython account.py alice >> accounts.log &",
-        "python account.py bob &\n": f"python account.py bob >> accounts.log &{_WAIT_FOR_ACCOUNTS}",
-        "kill %?alice": "python opening.py\nkill %?alice",
-        "drill run kill-leader": "drill run kill-leader --dry-run",
-    }
-    printed = project.run(replaced(script, changes))
-    shown = re.findall(r"^(?:python|raftcoord lab) .*?  # (.*)$", script, re.M)
-    assert len(shown) == 7
+    project.save("send.py")
+    _install, _demo_and_tests, *commands = _list_commands(project)
+    changes = {"mkdir ../bank && cd ../bank\n": "", "drill run kill-leader": "drill run kill-leader --dry-run"}
+    script = replaced("".join(commands), changes)
+    printed = _run_with_accounts(project, script)
+    shown = re.findall(r"^python .*?  # (.*)$", script, re.M)
+    assert len(shown) == 3
     assert re.search(".*".join(map(re.escape, shown)), printed, re.S), printed
+
+
+def follow_first_cluster(project: Project) -> None:
+    printed = _run_with_accounts(project, "".join(_list_commands(project)) + 'echo "first id: $txid"')
+    [txid] = re.findall(r"^first id: (\w+)$", printed, re.M)
+    assert f"COMMITTED {txid}" in printed
+    assert project.query("alice.db", "SELECT cents FROM account") == [(900,)]
     states = re.findall(r"^n\d +\w+ +(COMMITTED|unknown) ", printed, re.M)
     assert sorted(states) == ["COMMITTED", "unknown", "unknown"], printed
     assert '"state":"COMMITTED"' in printed
-    assert "opening COMMITTED" in printed
 
 
 def serve_accounts(project: Project, *names: str) -> None:
@@ -52,11 +65,17 @@ def wait_for_balances(project: Project, **expected: int) -> None:
     until(lambda: read_balances() == expected, f"the balances are {expected}")
 
 
-def follow_concepts(project: Project) -> None:
-    serve_accounts(project, "alice", "bob")
-    submit = project.block("client.submit")
-    project.run_python(f"import raftcoord\nwith raftcoord.Client.from_env() as client:\n    {submit}assert outcome")
-    wait_for_balances(project, alice=700, bob=1300)
+def follow_checkout(project: Project) -> None:
+    project.start_cluster()
+    project.save("services.py", "checkout.py", "test_checkout.py", "drill.py")
+    for command in project.block("sh start").splitlines():
+        if command.endswith(" &"):
+            project.start(command.removesuffix(" &"))
+    calls = project.block("sh call")
+    assert project.run(calls).splitlines() == [line.partition("# ")[2] for line in calls.splitlines()]
+    assert "COMMITTED" in project.run(project.block("sh explain"))
+    assert "1 passed" in project.run(f"{PYTEST} test_checkout.py")
+    project.run(f"{project.block('sh drill').strip()} --dry-run")
 
 
 def follow_participants(project: Project) -> None:
@@ -70,31 +89,21 @@ def follow_participants(project: Project) -> None:
     service.terminate()
     assert service.wait(60) == 0
 
-    # The class uses SQLite's placeholders, so the thread keeps that database.
-    in_thread = replaced(project.block("serve_in_thread"), {"postgresql://app@db/shop": "sqlite:///seats.db"})
-    assert project.run_python(f"from seats import Seats\n{in_thread}{call.replace('A2', 'A3')}").endswith("booked\n")
-
 
 def follow_custom_participant(project: Project) -> None:
-    client = project.start_cluster()
-    project.save("seats.py", "test_seats.py", "run_seats.py")
+    seats = project.example("custom_participant/seats.py")
+    assert project.block("participant excerpt") in seats
+    project.write({"seats.py": seats})
+    project.save("test_seats.py")
     assert " passed" in project.run(f"{PYTEST} test_seats.py")
-    for command in project.block("participant run").splitlines():
-        if command.endswith(" &"):
-            project.start(command.removesuffix(" &"))
-    project.write({"order.json": project.block('{"branches"')})
-    assert project.run(project.block("submit order.json")).startswith("COMMITTED")
-    assert client.submit({"seats": {"seat": "A1", "guest": "bob"}}).reason == "seat A1 is taken"
 
 
-_REMOTE_STEPS = """
-import threading
+_REMOTE_STEP = """
+import os, threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-import django, httpx
-from django.conf import settings
-from django.db import models
 from raftcoord import testing
 from raftcoord.participants.steps import RemoteStep, VoteNo
+from remote_step import Charge
 
 class Provider(BaseHTTPRequestHandler):
     def do_POST(self):
@@ -104,27 +113,18 @@ class Provider(BaseHTTPRequestHandler):
 
 server = ThreadingHTTPServer(("127.0.0.1", 0), Provider)
 threading.Thread(target=server.serve_forever, daemon=True).start()
-PROVIDER, provider = f"http://127.0.0.1:{server.server_port}", testing.FakeProvider()
-settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "customers.db"}})
-django.setup()
-
-class Customer(models.Model):
-    card = models.TextField()
-    class Meta:
-        app_label = "shop"
+os.environ["PROVIDER_URL"] = f"http://127.0.0.1:{server.server_port}"
 
 class Refusal(RemoteStep):
     def do(self, txid, payload):
         raise VoteNo("refused")
     def undo(self, txid, payload, result): ...
 
-BLOCK
 with testing.cluster() as cluster, cluster.client() as client:
-    cluster.serve(Charge("charge", f"sqlite:///charge-{server.server_port}.db"), "charge")
-    cluster.serve(Refusal("refusal", f"sqlite:///refusal-{server.server_port}.db"), "refusal")
+    cluster.serve(Charge("charge", "sqlite:///charge.db"), "charge")
+    cluster.serve(Refusal("refusal", "sqlite:///refusal.db"), "refusal")
     assert client.saga({"charge": 1}, wait="completed")
     assert client.saga({"charge": 1, "refusal": None}, wait="completed").reason == "refused"
-print(len(provider.charges), len(provider.refunds))
 """
 
 
@@ -135,17 +135,10 @@ def follow_saga(project: Project) -> None:
         project.start(f"python run_step.py {name}")
     saga = project.block("client.saga(")
     assert [project.run_python(saga) for _ in range(2)] == ["COMMITTED \n", "ABORTED flight LH400 is full\n"]
-    project.write({"trip.json": replaced(project.block('{"steps"'), {"LH400": "LH401"})})
-    assert project.run(project.block("submit trip.json")).startswith("COMMITTED")
-    until(lambda: project.query("trips.db", "SELECT count(*) FROM trips") == [(2,)], "the second trip is undone")
+    until(lambda: project.query("trips.db", "SELECT count(*) FROM trips") == [(1,)], "the second trip is undone")
 
-    project.query("customers.db", "CREATE TABLE shop_customer AS SELECT 1 AS id, 'visa' AS card")
-    over_http, with_models = (
-        project.run_python(_REMOTE_STEPS.replace("BLOCK", project.block(f"python remote-{name}")))
-        for name in ("client", "models")
-    )
-    assert over_http == "/charges 1\n/charges 1\n/refunds 1\n0 0\n"
-    assert with_models == "2 1\n"
+    project.write({"remote_step.py": project.example("remote_step.py")})
+    assert project.run_python(_REMOTE_STEP) == "/charges 1\n/charges 1\n/refunds 1\n"
 
 
 _MODELS_SETTINGS = """
@@ -156,8 +149,12 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "stock.
 
 
 def follow_models(project: Project) -> None:
+    shutil.copytree(project.manual.examples / "models", project.path, dirs_exist_ok=True)
+    assert project.block("asyncio.to_thread") in project.example("models/fastapi_app.py")
+    assert project.block("app.app_context") in project.example("models/web.py")
     for block in project.manual.list_programs("models"):
-        project.save(block.code.split()[1])
+        if block not in project.used:
+            project.save(block.code.split()[1])
     project.write({"shop/__init__.py": "", "settings.py": _MODELS_SETTINGS})
     project.environment["DJANGO_SETTINGS_MODULE"] = "settings"
     assert "Ran 1 test" in project.run("python -m django test shop 2>&1")
@@ -190,6 +187,12 @@ def _wait_for_refusal(service: Popen[bytes], client: Client, payload: object, re
     assert service.poll() is None
 
 
+def _order_tea(client: Client) -> None:
+    """Order two of the five units three times."""
+    outcomes = [client.submit({"stock": {"item": "tea", "amount": 2}}) for _ in range(3)]
+    assert [(each.committed, each.reason) for each in outcomes] == [(True, ""), (True, ""), (False, "sold out")]
+
+
 def follow_redis(project: Project) -> None:
     server = project.enter_context(redis.running(project.path / "redis"))
     server.db.set("stock:tea", 5)
@@ -198,8 +201,7 @@ def follow_redis(project: Project) -> None:
     project.save("stock.py")
     service = project.start(f"gunicorn --workers 2 stock:app --bind=127.0.0.1:{find_free_ports(1)[0]}", ready="")
     _wait_for_refusal(service, client, {"item": "tea", "amount": -1}, "invalid amount")
-    order = project.block("client.submit")
-    assert [project.run_python(order) for _ in range(3)] == ["ordered\n", "ordered\n", "sold out\n"]
+    _order_tea(client)
     until(lambda: server.db.mget("stock:tea", "sold") == [b"1", b"4"], "both orders are confirmed")
 
 
@@ -288,9 +290,9 @@ def follow_mongodb(project: Project) -> None:
     server.db.create_collection("items")
     project.environment["MONGODB_URL"] = server.url
     client = project.start_cluster()
-    project.save("stock.py", "order.py")
+    project.save("stock.py")
     service = project.start("python stock.py")
-    assert project.run("python order.py; python order.py; python order.py") == "ordered\nordered\nsold out\n"
+    _order_tea(client)
     until(lambda: server.db.sales.count_documents({"item": "tea", "amount": 2}) == 2, "both orders are confirmed")
     assert server.db.stock.find_one("tea")["left"] == 1
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
+from textwrap import dedent
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -56,7 +57,8 @@ class Manual:
             self._pages[step.page] = replaced(self._pages[step.page], {step.old: step.new})
 
     def list_blocks(self, page: str) -> list[Block]:
-        return [Block(*each) for each in re.findall(r"^```([^\n]*)\n(.*?)^```$", self._pages[page], re.M | re.S)]
+        found = re.findall(r"^( *)```([^\n]*)\n(.*?)^\1```$", self._pages[page], re.M | re.S)
+        return [Block(fence, dedent(code) if margin else code) for margin, fence, code in found]
 
     def list_programs(self, page: str) -> list[Block]:
         return [each for each in self.list_blocks(page) if each.fence.startswith("python")]
@@ -88,6 +90,10 @@ class Project(ExitStack):
         assert len(found) == 1, f"{len(found)} blocks contain {text!r}"
         self.used.add(found[0])
         return found[0].code
+
+    def example(self, name: str) -> str:
+        """Return the code of the file ``name`` in the manual's examples."""
+        return (self.manual.examples / name).read_text(encoding="utf-8")
 
     def write(self, files: Mapping[str, str]) -> None:
         for name, code in files.items():

@@ -22,14 +22,6 @@ def follow_steps(project: Project) -> None:
     assert project.query("orders.db", "SELECT * FROM orders") == [("charge-1",)]
 
 
-def follow_changing_steps(project: Project) -> None:
-    project.environment |= {"RAFTCOORD_URL": "none", "RAFTCOORD_RESOURCES": "orders=sqlite:///orders.db"}
-    project.write({"mails.py": project.block("before the deploy")})
-    assert project.run("python mails.py") == ""
-    project.write({"mails.py": project.block("after the deploy")})
-    project.start(project.block("raftcoord worker"), ready="receipt for order 7 in en\n")
-
-
 _TEST_WITH_FAULTS = """
 import requests
 
@@ -57,9 +49,12 @@ def follow_test_your_program(project: Project) -> None:
     assert "4 passed" in project.run(f"{PYTEST} test_checkout.py")
 
     shutil.copytree(project.manual.examples / "django_shop", project.path / "site")
-    conftest = project.block("conftest.py for pytest-django")
-    project.write({"site/conftest.py": conftest, "site/test_site.py": f"import pytest\n{_TEST_WITH_CLUSTER}"})
+    settings = project.block("ini pytest.ini")
+    project.write({"site/pytest.ini": settings, "site/test_site.py": f"import pytest\n{_TEST_WITH_CLUSTER}"})
     assert "1 passed" in project.run(f"cd site; {PYTEST} -p pytest_django.plugin --ds shop.settings test_site.py")
+
+    project.write({"seats.py": project.example("custom_participant/seats.py")})
+    project.run_python(f"from seats import Seats\n{project.block('cluster.serve')}")
 
 
 def start_mock_stripe(project: Project) -> str:
@@ -82,7 +77,7 @@ def follow_stripe(project: Project) -> None:
 
     project.environment |= {"STRIPE_API_KEY": "sk_test_mock", "STRIPE_API_BASE": start_mock_stripe(project)}
     shutil.copy(project.manual.examples / "stripe_shop" / "main.py", project.path)
-    project.write({"payments.py": project.block("import stripe")})
+    project.write({"payments.py": project.block("API_VERSION = ")})
     (port,) = find_free_ports(1)
     project.start(f"uvicorn main:app --port={port}", ready="Uvicorn running")
     web = project.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False))

@@ -1,5 +1,8 @@
 """Follows the guides for FastAPI, Flask and gRPC."""
 
+import re
+from textwrap import dedent
+
 from tests.judges.releases.manual.project import PYTEST, Project
 from tests.judges.releases.manual.steps import save_payments
 
@@ -88,18 +91,22 @@ def follow_fastapi(project: Project) -> None:
     project.write(
         {
             "db.py": _ASYNC_DB,
-            "transactions.py": project.block("# transactions.py") + project.block("python fastapi_async"),
+            "transactions.py": project.block("# transactions.py") + project.block("python fastapi_async\n"),
             "main.py": _make_async(project.block("# main.py")),
             "auth.py": _make_async(_AUTH),
+            "conftest.py": project.block("# conftest.py") + project.block("python fastapi_async_conftest"),
+            "test_order.py": _make_async(_FASTAPI_TEST) + "import pytest\npytestmark = pytest.mark.anyio",
         }
     )
     use_new_database("asyncpg")
     assert project.run_python(_FASTAPI_REQUESTS) == "confirmed order 1\n"
+    use_new_database("asyncpg")
+    assert "1 passed" in project.run(f"{PYTEST} -p anyio.pytest_plugin test_order.py")
 
 
 def _make_async(code: str) -> str:
     """Apply the changes that the FastAPI guide describes for asynchronous sessions."""
-    for call in ("session.step", "session.flush", "session.after_commit", "session.get"):
+    for call in ("session.step", "session.flush", "session.after_commit", "session.get", "client.post"):
         code = code.replace(call, f"await {call}")
     return code.replace("\ndef ", "\nasync def ").replace(" Session", " AsyncSession")
 
@@ -192,15 +199,23 @@ with client, grpc.insecure_channel(f"127.0.0.1:{open('port').read()}", [("grpc.e
 """
 
 
+def _list_docstring_programs(module: str) -> list[str]:
+    """Return the indented passages in the docstring of ``module``."""
+    docstring = module.split('"""')[1]
+    return [dedent(each) for each in re.findall(r"(?<=\n\n)(?:    .*\n+)+", docstring)]
+
+
 def follow_grpc(project: Project) -> None:
     stock = project.create_database("postgresql", "CREATE TABLE items AS SELECT 'book' AS name, 1 AS amount")
     urls = {"stock": stock, "orders": project.create_database("postgresql")}
     project.start_cluster(**urls)
     project.environment |= {name: url.replace(":", "+psycopg:", 1) for name, url in urls.items()}
-    service = [project.block("python grpc_service\n"), project.block("python grpc_servicer"), _GRPC_SERVER]
-    project.write({"service.py": "".join([_GRPC_COMMON, *service, project.block("wait_for_termination")])})
+    adapter = project.example("grpc/grpc_service.py")
+    servicer, run_server = _list_docstring_programs(adapter)
+    project.write({"service.py": "".join([_GRPC_COMMON, adapter, servicer, _GRPC_SERVER, run_server])})
     process = project.start("python service.py")
-    caller = [project.block("python grpc_caller"), project.block("python grpc_checkout"), _GRPC_CALLER]
+    adapter = project.example("grpc/grpc_caller.py")
+    caller = [adapter, *_list_docstring_programs(adapter), _GRPC_CALLER]
     assert project.run_python("".join([_GRPC_COMMON, *caller])) == "0\n0\nsold out\n"
     assert project.query(stock, "SELECT amount FROM items") == [(0,)]
     process.terminate()
