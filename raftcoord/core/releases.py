@@ -8,7 +8,7 @@ Each node sends its release in its hello:
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.releases import describe_refusal, is_too_old
@@ -17,9 +17,6 @@ from raftcoord.core.outcome_queries import AppliedState, Propose, Query
 from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import ConfigError, NotKnown, NotYet, Unavailable
 from raftcoord.types import NodeName
-
-_OLDEST_RELEASE_NEWEST: Final = 7
-"""The newest cluster version of the oldest release that is accepted (_internal/releases.py)."""
 
 
 class NodeRelease(NamedTuple):
@@ -51,8 +48,6 @@ def parse_release(node: str, value: object) -> NodeRelease:
         case [str(name), int(oldest), int(newest), int(version)] if len(name) <= limits.NAME_LENGTH_MAX:
             if is_too_old(name):
                 raise ConfigError(describe_refusal(f"node {node}", name))
-            if newest < _OLDEST_RELEASE_NEWEST:  # a source tree that is not installed has no usable name
-                raise ConfigError(describe_refusal(f"node {node}"))
             return NodeRelease(name, oldest, newest, version)
     raise ConfigError("it does not report which release it runs; install the same raftcoord release on every node")
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftcoord._internal.releases import RELEASE
 from raftcoord.core.commands import (
     KINDS,
     MIN_VERSION_BY_COMMAND,
@@ -85,7 +86,7 @@ def test_node_reports_version_after_bootstrap() -> None:
     assert make_own_release("x", ledger) == NodeRelease("x", OLDEST, NEWEST, 0)
     ledger.apply(SetClusterId("ab" * 8), 1, 2)
     ledger.apply(RaiseVersion(NEWEST), 1, 3)
-    assert parse_release("n3", list(make_own_release("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
+    assert parse_release("n3", list(make_own_release(RELEASE, ledger))) == NodeRelease(RELEASE, OLDEST, NEWEST, NEWEST)
 
 
 @pytest.mark.parametrize("said", [[], ["x", 3, 4], ["x", 3, 4, "4"], ["x" * 999, 3, 4, 4], "x", {}, 4])

@@ -109,8 +109,7 @@ def test_working_resolver_is_not_blamed_without_a_leader() -> None:
 def test_forget_is_advised_only_if_every_node_has_no_undecided_vote() -> None:
     idle = node(resources=[], absent=["bob"])
     assert "participant forget bob" in only(idle, idle).run
-    older = {key: value for key, value in idle.items() if key != "undecided_votes"}
-    for other in ({**idle, "undecided_votes": {"bob": "ab" * 16}}, Unavailable("timed out"), older):
+    for other in ({**idle, "undecided_votes": {"bob": "ab" * 16}}, Unavailable("timed out")):
         (problem,) = find_problems({"n1": idle, "n2": other})
         assert "forget" not in problem.text
         assert "Keep its name and its data" in problem.todo

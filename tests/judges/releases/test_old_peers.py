@@ -17,8 +17,8 @@ from raftcoord import AsyncClient, Client, State, TxId
 from raftcoord._internal.releases import RELEASE
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
-from raftcoord.processes import commands
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.judges.releases.commits import PREVIOUS_RELEASE
 from tests.judges.releases.node_of_a_release import MODULE, choose
 from tests.judges.releases.sources import ROOT, python_of, unpack
 from tests.support.shell import Shell
@@ -29,7 +29,6 @@ pytestmark = [pytest.mark.real_start, pytest.mark.cluster, pytest.mark.slow("it 
 RELEASE_0_6 = "35106629"
 RELEASE_0_7 = "7180de2a"
 RELEASE_0_8 = "ec4f9613"
-RELEASE_0_12 = "e283da60"
 RELEASE_0_13 = "df398f54"
 
 THIS = "this release"
@@ -37,11 +36,13 @@ NAMES = {
     RELEASE_0_6: "0.6.0",
     RELEASE_0_7: "0.7.0",
     RELEASE_0_8: "0.8.0",
-    RELEASE_0_12: "0.12.0",
     RELEASE_0_13: "0.13.0",
+    PREVIOUS_RELEASE: "0.14.0",
 }
-REMEDY = "Install the same release there. To upgrade from a release before 0.13, stop all"
-BANK_MODULE = next(word for word in commands.participant(ROOT, "bank", ROOT) if word.startswith("raftcoord."))
+REFUSAL = "runs a release of raftcoord that is too old"
+REMEDY = "Install the same release there. To upgrade from a release before 0.14, stop all"
+BANK_MODULES = ("raftcoord.participants.sqlite", "raftcoord.bank", "raftcoord.participants")
+"""The module that runs the accounts participant: in this release, in 0.14, and before."""
 
 SUBMIT = """
 import raftcoord
@@ -101,7 +102,7 @@ def run_nodes(directory: Path, *sources: Path) -> Iterator[LocalCluster]:
 def run_bank(directory: Path, source: Path) -> Iterator[Callable[[], str]]:
     """Run the participant ``bank``, and yield a function that returns its log."""
     log = directory / "bank.log"
-    module = "raftcoord.participants" if source != ROOT else BANK_MODULE
+    module = next(each for each in BANK_MODULES if source.joinpath(*each.split("."), "__main__.py").exists())
     options = python_of(source, "-m", module, "--config=cluster.yaml", "--name=bank", "--db=bank.db", cwd=directory)
     with log.open("w") as output, subprocess.Popen(**options, stdout=output, stderr=output) as process:
         try:
@@ -114,16 +115,21 @@ def run_program(directory: Path, source: Path, *arguments: str) -> subprocess.Co
     return subprocess.run(**python_of(source, *arguments, cwd=directory), capture_output=True, timeout=60, check=False)
 
 
+def list_refused(earlier: str) -> list[object]:
+    """Return the newest release that is refused, and an ``earlier`` one for the nightly tests, as parameters."""
+    return [
+        pytest.param(RELEASE_0_13, id=NAMES[RELEASE_0_13]),
+        pytest.param(earlier, id=NAMES[earlier], marks=pytest.mark.nightly),
+    ]
+
+
 def test_hello_names_the_release_of_the_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert project["version"] == RELEASE
 
 
-@pytest.mark.parametrize(
-    ("node", "caller"), [(THIS, RELEASE_0_13), (RELEASE_0_13, THIS), (THIS, RELEASE_0_12)], ids=NAMES.get
-)
+@pytest.mark.parametrize(("node", "caller"), [(THIS, PREVIOUS_RELEASE), (PREVIOUS_RELEASE, THIS)], ids=NAMES.get)
 def test_callers_with_a_current_hello_are_served(install: Install, tmp_path: Path, node: str, caller: str) -> None:
-    """A client or participant of RELEASE_0_12 sends the same hello as one of RELEASE_0_13, so it is served too."""
     source = install(caller)
     with run_nodes(tmp_path, install(node)) as cluster, run_bank(tmp_path, source):
         with Client.from_config(cluster.config) as client:
@@ -132,33 +138,35 @@ def test_callers_with_a_current_hello_are_served(install: Install, tmp_path: Pat
     assert ran.stdout.split() == ["bank", "voted-no"], ran.stderr
 
 
-def test_old_client_shows_the_refusal_long_before_its_timeout(install: Install, tmp_path: Path) -> None:
-    source = install(RELEASE_0_8)
+@pytest.mark.parametrize("release", list_refused(RELEASE_0_8))
+def test_old_client_shows_the_refusal_long_before_its_timeout(install: Install, tmp_path: Path, release: str) -> None:
+    source = install(release)
     with run_nodes(tmp_path, ROOT) as cluster:
         with Client.from_config(cluster.config) as client:
             client.status(TxId.new(), timeout=30)
         for program in SUBMIT, TRANSACTION, LOCK:
             error = run_program(tmp_path, source, "-c", program).stderr.splitlines()[-1]
-            assert "client 'shop' runs a release of raftcoord that is too old" in error
+            assert f"client 'shop' {REFUSAL}" in error
             assert REMEDY in error
         assert REMEDY in cluster.log_path("n1").read_text(encoding="utf-8")
 
 
-def test_old_participant_logs_the_refusal(install: Install, tmp_path: Path) -> None:
-    with run_nodes(tmp_path, ROOT) as cluster, run_bank(tmp_path, install(RELEASE_0_6)) as read_log:
+@pytest.mark.parametrize("release", list_refused(RELEASE_0_6))
+def test_old_participant_logs_the_refusal(install: Install, tmp_path: Path, release: str) -> None:
+    with run_nodes(tmp_path, ROOT) as cluster, run_bank(tmp_path, install(release)) as read_log:
         until(lambda: REMEDY in read_log(), "the participant logs the refusal")
-        assert "participant 'bank' runs a release of raftcoord that is too old" in read_log()
+        assert f"participant 'bank' {REFUSAL}" in read_log()
         with Client.from_config(cluster.config) as client:
             assert client.admin.participants() == []
 
 
-@pytest.mark.parametrize("node", [RELEASE_0_7, RELEASE_0_12], ids=NAMES.get)
+@pytest.mark.parametrize("node", list_refused(RELEASE_0_7))
 def test_client_refuses_old_node_without_waiting(install: Install, tmp_path: Path, node: str) -> None:
     async def ask_asynchronously() -> None:
         async with AsyncClient.from_config(cluster.config) as client:
             await client.status(TxId.new(), timeout=600)
 
-    refusal = f"node n1 runs raftcoord {NAMES[node]}, which is too old.*{REMEDY}"
+    refusal = f"node n1 {REFUSAL}.*{REMEDY}"
     with run_nodes(tmp_path, install(node)) as cluster:
         with Client.from_config(cluster.config) as client:
             with pytest.raises(ConfigError, match=refusal):
@@ -170,7 +178,7 @@ def test_client_refuses_old_node_without_waiting(install: Install, tmp_path: Pat
 
 
 def test_commands_advise_an_upgrade_of_an_old_node(install: Install, tmp_path: Path) -> None:
-    with run_nodes(tmp_path, install(RELEASE_0_12)) as cluster:
+    with run_nodes(tmp_path, install(RELEASE_0_13)) as cluster:
         for command in (["status"], ["doctor"], ["up", "-d"]):
             ended = Shell(cluster.config).run(*command)
             shown = " ".join((ended.stdout + ended.stderr).split())
@@ -179,45 +187,46 @@ def test_commands_advise_an_upgrade_of_an_old_node(install: Install, tmp_path: P
             assert not [each for each in ("raftcoord restore", "raftcoord recover", "up -d") if each in shown]
 
 
-def test_participant_refuses_old_node(install: Install, tmp_path: Path) -> None:
-    with run_nodes(tmp_path, install(RELEASE_0_7)), run_bank(tmp_path, ROOT) as read_log:
+@pytest.mark.parametrize("node", list_refused(RELEASE_0_7))
+def test_participant_refuses_old_node(install: Install, tmp_path: Path, node: str) -> None:
+    with run_nodes(tmp_path, install(node)), run_bank(tmp_path, ROOT) as read_log:
         until(lambda: REMEDY in read_log(), "the participant logs the refusal")
-        assert "node n1 runs a release of raftcoord that is too old" in read_log()
+        assert f"node n1 {REFUSAL}" in read_log()
 
 
 def test_old_node_is_left_out_until_it_is_upgraded(install: Install, tmp_path: Path) -> None:
-    def restart_n1(source: Path) -> None:
-        cluster.stop("n1")
-        choose(tmp_path / "cluster.yaml", "n1", source)
-        cluster.start("n1")
+    def upgrade(name: str) -> None:
+        cluster.stop(name)
+        choose(tmp_path / "cluster.yaml", name, ROOT)
+        cluster.start(name)
 
     def count_followers() -> int:
         statuses = [each for each in client.admin.nodes().values() if isinstance(each, dict)]
         return sum(bool(status["leader"]) for status in statuses)
 
-    with (
-        run_nodes(tmp_path, install(RELEASE_0_13), ROOT, ROOT) as cluster,
-        Client.from_config(cluster.config) as client,
-    ):
-        until(lambda: count_followers() == 3, "the nodes of both releases have a leader")
-        restart_n1(install(RELEASE_0_12))
+    old = install(RELEASE_0_13)
+    with run_nodes(tmp_path, old, old, old) as cluster, Client.from_config(cluster.config) as client:
+        founded = run_program(tmp_path, old, "-c", LOCK)
+        assert founded.returncode == 0, founded.stderr
+        upgrade("n2")
+        upgrade("n3")
         for name in "n1", "n2":
             log = cluster.log_path(name)
-            until(lambda log=log: "node n1 runs raftcoord 0.12.0, which is too old" in log.read_text(encoding="utf-8"))
+            until(lambda log=log: "node n1 runs raftcoord 0.13.0, which is too old" in log.read_text(encoding="utf-8"))
         assert REMEDY in str(client.admin.nodes()["n1"])
         for _ in range(10):  # each begins at a random node
             with Client.from_config(cluster.config) as another:
                 assert another.resolve(TxId.new(), timeout=30).state is State.ABORTED
-        restart_n1(ROOT)
+        upgrade("n1")
         until(lambda: count_followers() == 3, "the client uses the upgraded node")
 
 
 def test_local_client_names_the_command_that_stops_its_old_node(install: Install, tmp_path: Path) -> None:
     directory = tmp_path.resolve() / "my shop"
     try:
-        started = run_program(tmp_path, install(RELEASE_0_12), "-c", LOCAL)
+        started = run_program(tmp_path, install(RELEASE_0_13), "-c", LOCAL)
         assert started.returncode == 0, started.stderr
-        with pytest.raises(ConfigError, match=r"node n1 runs raftcoord 0\.12\.0, which is too old") as refused:
+        with pytest.raises(ConfigError, match=r"node n1 runs raftcoord 0\.13\.0, which is too old") as refused:
             Client.local(directory)
         command = shlex.split(str(refused.value).split("`")[1])
         assert command == ["raftcoord", "node", "stop", "n1", "-c", str(directory)]
