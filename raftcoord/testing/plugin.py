@@ -1,7 +1,6 @@
 """pytest fixtures, which are registered automatically when raftcoord is installed.
 
-The cluster code is imported on first use, so the plugin does not slow down unrelated tests. pytest reads every
-name in this module, so none of them can be a lazy import.
+The cluster code is imported on first use, so the plugin does not slow down unrelated tests.
 """
 
 from __future__ import annotations  # or pytest would load the cluster when it reads the signatures
@@ -12,7 +11,7 @@ from typing import Any
 
 import pytest
 
-import raftcoord
+import raftcoord  # no lazy imports here, because pytest reads every name in a plugin
 from raftcoord import testing
 from raftcoord.errors import ConfigError, Unavailable
 
