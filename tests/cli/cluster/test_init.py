@@ -23,6 +23,13 @@ def test_repository_cluster_yaml_matches_template() -> None:
     assert (ROOT / "cluster.yaml").read_text(encoding="utf-8") == render_config("demo", ports)
 
 
+@pytest.mark.parametrize("name", ["2027", "2027-01-09", "no", "null", "0x1f"])
+def test_directory_name_stays_text(tmp_path: Path, name: str) -> None:
+    (path := tmp_path / name / "cluster.yaml").parent.mkdir()
+    assert raftcoord("init", "-c", str(path)).code == 0
+    assert Config.load(path).cluster == name
+
+
 @pytest.mark.parametrize("nodes", [1, 3, 5, 7])
 def test_init_writes_valid_config_for_each_size(tmp_path: Path, nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = tmp_path / "shop"
