@@ -66,7 +66,7 @@ class NatsSubject(common.AsyncAdapter):
         self._servers = [f"{parts.scheme}://{host}" for host in parts.hosts]
         self._announced: list[str] = []
         self._credentials = _credentials(parts)
-        version = nats.aio.client.__version__
+        version = self._nats.aio.client.__version__
         if (parts.scheme == "tls" or "tls" in self._credentials) and version != "0.0.0":  # 0.0.0: it has no metadata
             require_minimum("nats-py", version)
         self._client: Any = None
