@@ -70,7 +70,8 @@ async def test_two_state_files_cannot_share_one_name(tmp_path: Path) -> None:
                 await async_until(lambda: any(worker.ready.is_set() for worker in workers))
                 await async_until(lambda: all(len(node.node.sessions.live_sessions("bank-a")) == 1 for node in nodes))
                 loser = workers[0] if workers[1].ready.is_set() else workers[1]
-                await async_until(lambda: all("another state" in link._dialer.last_error for link in loser._links))
+                links = loser._nodes._links
+                await async_until(lambda: all("another state" in link._dialer.last_error for link in links))
                 assert not loser.ready.is_set()
                 assert bound(nodes[0], "bank-a") in (first.identity(), second.identity())
             finally:
