@@ -59,6 +59,9 @@ class SilentParticipant(End):
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         pass
 
+    def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
+        pass
+
 
 async def connect_as(served: Served, keyring: Keyring, role: Role) -> Caller:
     """Return a connection of a principal with this role."""

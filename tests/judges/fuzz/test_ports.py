@@ -113,7 +113,7 @@ def test_every_request_gets_definite_response(
     asked_by_branch: list[tuple[str, list[Any]]],
     participants: list[tuple[str, list[Any]]],
     notified: list[tuple[str, list[Any]]],
-    tracks_voters: bool,
+    has_identity: bool,
     has_leader: bool,
 ) -> None:
     async def work() -> None:
@@ -121,7 +121,7 @@ def test_every_request_gets_definite_response(
         async with serving(log, clock=Clock()) as (served,):
             caller = await Caller.of(served)
             banks = [Branch(name, script) for name, script in participants]
-            conns = [await join(served, bank, f"{n}", tracks_voters) for n, bank in enumerate(banks)]
+            conns = [await join(served, bank, f"{n}", has_identity) for n, bank in enumerate(banks)]
             for conn, (method, params) in zip(conns, notified, strict=False):
                 conn.notify(method, params)
             await asyncio.sleep(0.1)  # an invalid notification closes its connection
@@ -150,10 +150,10 @@ def is_a_yes(answer: Any) -> bool:
     return isinstance(answer, list) and len(answer) == 2 and type(answer[0]) is int and answer[0] in (1, 2)
 
 
-async def join(served: Served, bank: Branch, instance: str, tracks_voters: bool) -> Connection:
+async def join(served: Served, bank: Branch, instance: str, has_identity: bool) -> Connection:
     details: dict[str, Any] = {"name": bank.name, "instance": instance}
-    if tracks_voters:
-        details |= {voters.TRACKS_VOTERS: True, "identity": bank.name.encode().hex().zfill(32)}
+    if has_identity:
+        details["identity"] = bank.name.encode().hex().zfill(32)
         with suppress(Unavailable):  # the first hello only registers the identity
             conn, _ = await dial(served, bank, "participant", details)
             return conn
@@ -176,7 +176,8 @@ def test_any_hello_is_accepted_or_rejected(hello: tuple[str, dict[str, Any]], fo
     async def work() -> None:
         async with serving(Log("n1", founded=founded), clock=Clock()) as (served,):
             with suppress(RaftcoordError):
-                conn, _ = await dial(served, End(), *hello)
+                end = Branch("", [True]) if hello[0] == "participant" else End()
+                conn, _ = await dial(served, end, *hello)
                 event(f"welcome {hello[0]}")
                 assert hello[0] in ("client", "participant")
                 assert not isinstance(await definite(Caller(conn).begin("node")), type(None))

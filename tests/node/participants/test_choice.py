@@ -43,6 +43,9 @@ class Instance:
         self._free_at = max(self._free_at, loop.time()) + (0.001 if self.is_broken else self.takes_s)
         loop.call_at(self._free_at, respond)
 
+    def notify_has_others(self, has_others: bool) -> None:
+        pass
+
 
 class Bank:
     def __init__(self, instances: int, takes_s: float = 0.02) -> None:

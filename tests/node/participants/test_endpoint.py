@@ -19,6 +19,7 @@ class InProcessEndpoint:
         self.vote = vote
         self.answers = [*told, None]
         self.heard: list[tuple[TxId, Any]] = []
+        self.closed = False
         self.gone = False
         self.busy = False
         self.waiting = 0
@@ -34,7 +35,11 @@ class InProcessEndpoint:
         self.heard.append((txid, verdict))
         asyncio.get_running_loop().call_soon(finished, self.answers.pop(0))
 
+    def notify_has_others(self, has_others: bool) -> None:
+        assert not has_others
+
     def close(self, reason: str) -> None:
+        self.closed = True
         self.gone = True
 
 

@@ -9,9 +9,10 @@ from raftcoord.core.participant import STOPPING
 from raftcoord.errors import AbortCause
 from raftcoord.limits import NodeBounds
 from raftcoord.node.participants.failover import UNKNOWN_VOTES_MAX
+from raftcoord.participants.worker.own_votes import FAILURES_MAX
 from raftcoord.rpc.codes import RpcError
-from raftcoord.types import State, TxId
-from tests.node.world import NO, READ_ONLY, SILENCE, YES, Bank, Caller, Served, new_txid, serving_one
+from raftcoord.types import State, TxId, Verdict
+from tests.node.world import NO, READ_ONLY, SILENCE, YES, Bank, Caller, Served, decided, new_txid, serving_one
 
 IDENTITY = "ab" * 16
 RETURNED = RpcError("unavailable", "participant bank is stopping", {STOPPING: True})
@@ -134,8 +135,7 @@ async def test_prepare_that_fails_in_outage_goes_to_healthy_instance(method: str
         response = await begin(served, method, txid)
         await first.hears("prepare", txid)
         await report(first, "the store is down")
-        conn, request_id = first.silent.pop()
-        conn.reply_failure(request_id, FAILED)
+        first.speak(FAILED)
         assert succeeded(method, await response)
 
 
@@ -178,10 +178,21 @@ async def test_slow_outcome_does_not_move_to_instance_with_outage() -> None:
 
 
 async def test_outcomes_avoid_an_instance_that_fails_them() -> None:
-    """Its yes votes do not count as a recovery."""
+    """These outcomes have no voter here. The instance's yes votes do not count as a recovery."""
     async with serving_one() as served:
         first, second = await join(served, YES, YES)
         first.script["commit"] = FAILED
         for _ in range(3):
-            await (await begin(served, "submit", new_txid()))
+            assert succeeded("call", await (await begin(served, "call", new_txid())))
+            txid = decided(served, "bank")
+            served.node.delivery.deliver(txid, Verdict.COMMIT, "bank")
+            await second.hears("commit", txid)
         assert (len(first.heard), len(second.heard)) == (4, 3)
+
+
+async def test_outcome_moves_on_when_its_voter_gives_it_up() -> None:
+    async with serving_one() as served:
+        first, second = await join(served, YES, YES)
+        first.script["commit"] = FAILED
+        await (await begin(served, "submit", txid := new_txid()))
+        assert (first.told(txid), second.told(txid)) == (["commit"] * FAILURES_MAX, ["commit"])

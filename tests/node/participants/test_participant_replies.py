@@ -55,17 +55,15 @@ class ErraticParticipant(Bank):
         self._books = books
         self._rng = rng
 
-    def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        def serve() -> None:
-            answer = self._answer(method, TxId(params[0]))
+    def serve(self, conn: Connection, request_id: int, method: str, txid: TxId) -> None:
+        def respond() -> None:
+            answer = self._answer(method, txid)
             if answer is _HANG_UP:
                 conn.close("it is in a mood")
-            elif isinstance(answer, RpcError):
-                conn.reply_failure(request_id, answer)
             elif answer is not _SILENT:
-                conn.reply(request_id, answer)
+                self.reply(conn, request_id, method, txid, answer)
 
-        asyncio.get_running_loop().call_later(self._rng.choice([0, 0, 0.02, 0.05]), serve)
+        asyncio.get_running_loop().call_later(self._rng.choice([0, 0, 0.02, 0.05]), respond)
 
     def _answer(self, method: str, txid: TxId) -> Any:
         state, is_moody = self._books.branches.get((self.name, txid), ""), self._rng.random() < 0.15

@@ -532,7 +532,7 @@ async def test_invalid_hello_is_refused(role: str, details: dict[str, Any]) -> N
 async def test_maximum_length_name_and_instance_are_accepted() -> None:
     async with serving_one() as served:
         name = "x" * limits.NAME_LENGTH_MAX
-        await dial(served, End(), "participant", {"name": name, "instance": "y" * 64})
+        await dial(served, Bank(name), "participant", {"name": name, "instance": "y" * 64})
         assert served.node.sessions.names() == [name]
 
 

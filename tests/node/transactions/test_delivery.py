@@ -196,9 +196,7 @@ async def test_failed_damage_record_is_retried() -> None:
         await bank.hears("commit", txid)
         served.consensus.refusing = Unavailable("no leader")
         bank.script["commit"] = NOT_PREPARED
-        for conn, request_id in bank.silent:
-            conn.reply_failure(request_id, NOT_PREPARED)
-        bank.silent.clear()
+        bank.speak(NOT_PREPARED)
         await bank.hears("commit", txid, times=3)
         assert not list(served.consensus.ledger.damages())
         served.consensus.refusing = None
