@@ -321,7 +321,12 @@ txids = st.sampled_from([TXID, TxId.new(NOW_MS + 1, bytes(10)), TxId.new(NOW_MS 
     bytes
 )
 asked = st.one_of(
-    st.tuples(st.just("prepare"), st.tuples(txids, payload | altered(payload, ints | values), st.just(1000)).map(list)),
+    st.tuples(
+        st.just("prepare"),
+        st.tuples(txids, payload | altered(payload, ints | values), st.just(1000), st.just(False), st.just(0)).map(
+            list
+        ),
+    ),
     st.tuples(st.sampled_from(["commit", "abort"]), st.tuples(txids).map(list)),
     st.tuples(st.just("prepare"), st.tuples(txids, payload, st.just(1000), st.booleans(), ints).map(list)),
     st.tuples(st.sampled_from([voters.VOTE_AGES, inspection.READ_METHOD]), st.lists(txids, max_size=2)),

@@ -7,6 +7,7 @@ from typing import Any
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
+from raftcoord.api.messages.client_tags import NO_CLIENT
 from raftcoord.config import Address
 from raftcoord.errors import RaftcoordError
 from raftcoord.participants.interface import Participant
@@ -62,7 +63,7 @@ class FakeNode:
             return error
 
     async def prepare(self, txid: TxId, payload: object, timeout_ms: int = 60_000) -> Any:
-        return await self.ask("prepare", txid, payload, timeout_ms)
+        return await self.ask("prepare", txid, payload, timeout_ms, False, NO_CLIENT)
 
     async def ask_bad(self) -> None:
         """Send a request that the worker refuses at once. Its reply shows that all earlier requests have arrived."""

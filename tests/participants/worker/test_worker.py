@@ -235,9 +235,11 @@ def test_store_outage_is_reported_to_every_node() -> None:
 @pytest.mark.parametrize(
     ("method", "params"),
     [
-        ("prepare", [None, 0]),
-        ("prepare", [None, limits.TIMEOUT_MS_MAX + 1]),
-        ("prepare", [None, "soon"]),
+        ("prepare", [None, 0, False, 0]),
+        ("prepare", [None, limits.TIMEOUT_MS_MAX + 1, False, 0]),
+        ("prepare", [None, "soon", False, 0]),
+        ("prepare", [None, 1000, False, "me"]),
+        ("prepare", [None, 1000]),
         ("prepare", []),
         ("commit", [1]),
         ("explode", []),
@@ -278,7 +280,7 @@ def test_prepare_is_skipped_after_node_disconnects() -> None:
             gate.open.clear()
             held = asyncio.create_task(nodes[1].prepare(TxId.new(), "held"))
             await async_until(gate.entered.is_set)
-            asked = [asyncio.create_task(nodes[0].ask("prepare", TxId.new(), None, 1000))]
+            asked = [asyncio.create_task(nodes[0].ask("prepare", TxId.new(), None, 1000, False, 0))]
             await nodes[0].ask_bad()
             await nodes[0].stop()
             await asyncio.gather(*asked)
@@ -432,7 +434,7 @@ def test_foreign_cluster_request_is_dropped(bank: SqliteParticipant) -> None:
 
     class Hasty(FakeNode):
         def on_hello(self, conn: Any, role: str, details: dict[str, Any]) -> dict[str, Any]:
-            conn.call("prepare", [bytes(TxId.new()), ADD, 1000], lambda error, result: None)
+            conn.call("prepare", [bytes(TxId.new()), ADD, 1000, False, 0], lambda error, result: None)
             return super().on_hello(conn, role, details)
 
     async def test() -> None:
@@ -450,7 +452,7 @@ def test_requests_wait_until_their_node_is_admitted(bank: SqliteParticipant) -> 
 
     class Hasty(FakeNode):
         def on_hello(self, conn: Any, role: str, details: dict[str, Any]) -> dict[str, Any]:
-            conn.call("prepare", [bytes(TxId.new()), ADD, 1000], lambda error, result: answers.append(result))
+            conn.call("prepare", [bytes(TxId.new()), ADD, 1000, False, 0], lambda error, result: answers.append(result))
             return super().on_hello(conn, role, details)
 
     async def test() -> None:
