@@ -120,9 +120,7 @@ def check_horizon(
     ``now_ms`` is this machine's clock, to which the offsets in ``clocks`` refer. ``retention_ms`` is the value in this
     machine's cluster.yaml.
     """
-    retentions = {
-        name: info["retention_ms"] for name, info in answering.items() if type(info.get("retention_ms")) is int
-    }
+    retentions = {name: info["retention_ms"] for name, info in answering.items()}
     rows = list(_check_retention(retentions, retention_ms))
     if clocks and answering:
         median = statistics.median_low(clocks.values())

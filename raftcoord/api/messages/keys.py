@@ -99,8 +99,8 @@ def describe_gap(cause: str) -> str:
 
 def describe_refused_keys(answering: Mapping[str, NodeStatus]) -> str:
     """Return a notice if the nodes refuse unknown keys without a time, or else ""."""
-    latest = max(answering.values(), key=lambda status: status.get("applied_index", 0), default=None)
-    cause = "" if latest is None else latest.get("key_gap", "")
+    latest = max(answering.values(), key=lambda status: status["applied_index"], default=None)
+    cause = "" if latest is None else latest["key_gap"]
     return f"new submit keys without created_ms are refused, because {describe_gap(cause)}" if cause else ""
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import TxId, __version__, limits
+from raftcoord import TxId, limits
 from raftcoord.admin.doctor import branches, clocks, disks, nodes
 from raftcoord.admin.doctor.branches import PreparedBranches
 from raftcoord.admin.doctor.clocks import ClockOffset
@@ -184,8 +184,8 @@ def test_different_retentions_are_reported() -> None:
 
 
 def told(role: str = "follower", applied: int = 10, **more: Any) -> dict[str, Any]:
-    about = {"version": __version__, "peers": {}, "commit_index": 10, "cluster": "aa", **IDLE_NODE, **more}
-    return {"role": role, "term": 3, "applied_index": applied, "uptime_s": 60.0, **about}
+    about = {"peers": {}, "commit_index": 10, "cluster": "aa", **more}
+    return {**IDLE_NODE, "role": role, "term": 3, "applied_index": applied, "uptime_s": 60.0, **about}
 
 
 def link(*, up: bool = True, awaited: bool = False, refused: str = "", why: str = "") -> dict[str, Any]:

@@ -12,6 +12,7 @@ from raftcoord.errors import Unavailable
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord_cli.cluster import view
 from raftcoord_cli.cluster.view import throughput_between
+from tests.support.statuses import IDLE_NODE
 
 
 def test_wait_for_leader_timeout_explains_each_unreachable_node(
@@ -34,14 +35,14 @@ def test_wait_for_leader_timeout_explains_each_unreachable_node(
 
 
 def test_hanging_disk_is_not_blamed_on_a_branch() -> None:
-    answers: Any = {"n1": {"damages": 0, "disk_hang_s": 74.0, "oldest_open_ms": 1, "wall_ms": 74_000}}
+    answers: Any = {"n1": {**IDLE_NODE, "damages": 0, "disk_hang_s": 74.0, "oldest_open_ms": 1, "wall_ms": 74_000}}
     [warning] = view.ClusterView("demo", answers)._warnings()
     assert "the disk of n1 hangs" in warning.plain
 
 
 def test_releases_are_shown_only_if_they_differ() -> None:
     def warnings(*releases: str) -> list[str]:
-        answers: Any = {f"n{at}": {"damages": 0, "version": name} for at, name in enumerate(releases, 1)}
+        answers: Any = {f"n{at}": {**IDLE_NODE, "damages": 0, "version": name} for at, name in enumerate(releases, 1)}
         return [line.plain for line in view.ClusterView("demo", answers)._warnings()]
 
     assert warnings("0.2.0", "0.2.0", "0.2.0") == []

@@ -91,7 +91,14 @@ def branches_table() -> PrintedTable:
 
 def nodes() -> PrintedTable:
     status = {"role": "leader", "term": 7, "commit_index": 123_456, "applied_index": 123_456, "open": 0, "running": 12}
-    answers = {**status, "uptime_s": 12_345.0, "participants": ["bank-a", "bank-b"], "peers": {}, "damages": 0}
+    answers = {
+        **IDLE_NODE,
+        **status,
+        "uptime_s": 12_345.0,
+        "participants": ["bank-a", "bank-b"],
+        "peers": {},
+        "damages": 0,
+    }
     return ClusterView("demo", {"n1": answers, "n2": {**answers, "role": "follower"}})._table()
 
 
@@ -323,8 +330,8 @@ def test_status_uses_newest_membership() -> None:
     rest = {**IDLE_NODE, "uptime_s": 1.0, "peers": {}, "damages": 0}
     before = [{"name": "n1", "voter": True}, {"name": "n2", "voter": True}]
     statuses = {
-        "n1": {**status, **rest, "epoch": 3, "members": before[:1]},
-        "n2": {**status, **rest, "role": "removed", "epoch": 2, "members": before},
+        "n1": {**rest, **status, "epoch": 3, "members": before[:1]},
+        "n2": {**rest, **status, "role": "removed", "epoch": 2, "members": before},
         "n3": Unavailable("cannot reach it"),
     }
     view = ClusterView("demo", statuses)
@@ -336,7 +343,7 @@ def test_status_uses_newest_membership() -> None:
     shown = render_lines(ClusterView("demo", no_leader).render(), 200)
     assert "n2: is not a member; keep it running until there is a leader" in shown
     nobody_knows = ClusterView(
-        "demo", {"n1": {**status, **rest, "epoch": 0, "members": []}, "n3": Unavailable("cannot reach it")}
+        "demo", {"n1": {**rest, **status, "epoch": 0, "members": []}, "n3": Unavailable("cannot reach it")}
     )
     assert [node["member"] for node in nobody_knows.to_json()["nodes"]] == [None, None]
 
@@ -345,7 +352,7 @@ def test_status_suggests_starting_stopped_member() -> None:
     status = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 0, "running": 0, "epoch": 3}
     rest = {**IDLE_NODE, "uptime_s": 1.0, "peers": {}, "damages": 0}
     members = [{"name": name, "voter": True} for name in ("n1", "n2")]
-    answers = {"n1": {**status, **rest, "members": members}, "n2": Unavailable("no"), "n3": Unavailable("no")}
+    answers = {"n1": {**rest, **status, "members": members}, "n2": Unavailable("no"), "n3": Unavailable("no")}
     assert "next: raftcoord node start n2 (on its machine); raftcoord doctor" in render_lines(
         ClusterView("demo", answers).render(), 200
     )
@@ -357,14 +364,14 @@ def test_status_shows_age_of_oldest_open_decision() -> None:
     status = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 1, "running": 0}
     rest = {**IDLE_NODE, "uptime_s": 1.0, "peers": {}, "damages": 0, "wall_ms": 50_000}
     shown = render_lines(
-        ClusterView("demo", {"n1": {**status, **rest, "oldest_open_ms": 9_000}, "n2": {**status, **rest}}).render(), 200
+        ClusterView("demo", {"n1": {**rest, **status, "oldest_open_ms": 9_000}, "n2": {**rest, **status}}).render(), 200
     )
     assert (
         "a decided transaction has waited 41 s for a branch; "
         "list open transactions with `raftcoord txn ls --state open`" in shown
     )
     for at_ms in (0, 49_000):  # none is open; it was decided just now
-        shown = render_lines(ClusterView("demo", {"n1": {**status, **rest, "oldest_open_ms": at_ms}}).render(), 200)
+        shown = render_lines(ClusterView("demo", {"n1": {**rest, **status, "oldest_open_ms": at_ms}}).render(), 200)
         assert not any("has waited" in line for line in shown)
 
 
