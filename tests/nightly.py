@@ -40,6 +40,7 @@ DATABASES: Final = (
     "tests/resolver",
     "tests/outbox",
     "tests/integrations",
+    "tests/fastapi",
     "tests/judges/differential",
 )
 TRACED_DRIVERS: Final = ("sqlite3", "psycopg", "psycopg2", "pymysql", "mysqlclient", "mysql")
@@ -319,7 +320,16 @@ def databases(night: Night) -> None:
     night.drill("databases-shop", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-crash-matrix")
     older = night.with_packages("SQLAlchemy<2.1")
-    night.tests("tests", "-m", "", "tests/integrations", "-k", "sqlalchemy or fastapi or flask", PYTHONPATH=older)
+    night.tests(
+        "tests",
+        "-m",
+        "",
+        "tests/integrations",
+        "tests/fastapi",
+        "-k",
+        "sqlalchemy or fastapi or flask",
+        PYTHONPATH=older,
+    )
     night.check("suites of SQLAlchemy", "scripts/sqlalchemy")
 
 

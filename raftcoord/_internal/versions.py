@@ -52,7 +52,7 @@ def require_minimum(package: str, installed: str) -> None:
     if _parse_version(installed) < _parse_version(minimum):
         raise ConfigError(
             f"{package} {installed} is installed, but raftcoord needs {minimum} or later. Nothing was changed. "
-            f"To upgrade it, run: pip install '{package}>={minimum}'"
+            f"Run `pip install '{package}>={minimum}'`, and restart this process"
         )
 
 

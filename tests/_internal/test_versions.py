@@ -58,7 +58,7 @@ def import_with_version(name: str, version: str, monkeypatch: pytest.MonkeyPatch
 )
 def test_import_refuses_old_version(name: str, version: str, monkeypatch: pytest.MonkeyPatch) -> None:
     minimum = versions.MINIMUM[name]
-    with pytest.raises(ConfigError, match=f"^{name} {version} is .* {minimum} or later.* install '{name}>={minimum}'$"):
+    with pytest.raises(ConfigError, match=f"^{name} {version} is .* {minimum} or later.* install '{name}>={minimum}'`"):
         import_with_version(name, version, monkeypatch)
 
 

@@ -17,7 +17,8 @@ from tests.support.paths import ROOT
 
 PARTS: Final = ("quick", "rest")
 _LEFT_OUT_FOLDERS: Final = (
-    *("admin", "telemetry", "testing", "tls", "tools", "django", "flask", "integrations", "outbox", "steps"),
+    *("admin", "telemetry", "testing", "tls", "tools", "background", "outbox", "steps", "values"),
+    *("django", "fastapi", "flask", "integrations"),
     *("client/no_nodes", "client/txn/joined", "participants/django", "participants/sql/orm", "participants/sqlalchemy"),
 )
 _LEFT_OUT_SUBJECTS: Final = {
@@ -47,7 +48,7 @@ _LEFT_OUT_SUBJECTS: Final = {
     ),
     "participants/sqlite": "accounts_lock",
     "participants/worker": "instances outages",
-    "resolver": "failover handoff lost_ledger pausing process standby workers",
+    "resolver": "failover handoff lost_ledger pausing process standby",
     "rpc": "blocking connection_limits large_requests",
     "storage": "damage formats page_sums running_damage txid_times",
 }
@@ -63,7 +64,7 @@ A test in these files is quick only if it has the marker ``part("quick")``, whic
 _SAMPLES: Final = (
     "tests/flask/test_extension.py",
     "tests/integrations/test_django.py",
-    "tests/integrations/test_fastapi.py",
+    "tests/fastapi/test_fastapi.py",
     "tests/integrations/sqlalchemy/test_sqlalchemy_sqlite.py",
     "tests/client/txn/joined/test_calls.py",
     "tests/steps/test_fastapi.py",

@@ -19,7 +19,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank
 from tests.databases.connections import import_or_skip, my
 
-REFUSAL = r"PyMySQL 1\.1\.3 is installed, but raftcoord needs 1\.2\.4 or later\..* pip install 'PyMySQL>=1\.2\.4'"
+REFUSAL = r"PyMySQL 1\.1\.3 is installed, but raftcoord needs 1\.2\.4 or later\..*pip install 'PyMySQL>=1\.2\.4'"
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ import raftcoord
 from raftcoord.config import Config
 from raftcoord.errors import KeyReused
 from raftcoord.steps.functions.decorators import STEPS, TASKS
-from tests.steps.functions.stored_values import Payment, Payout, Response, payout
 from tests.steps.shop import SQLITE, Crash, Shop
 from tests.support.paths import ROOT
+from tests.values.stored_values import Payment, Payout, Response, payout
 
 pytestmark = SQLITE
 

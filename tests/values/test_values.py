@@ -23,7 +23,7 @@ from raftcoord.participants.payloads.stored import StoredBranch
 from raftcoord.steps.functions import values
 from raftcoord.values.subclasses import AttributeDict
 from raftcoord.values.typed import DoesNotFit
-from tests.steps.functions.stored_values import Payment, Payout, Response, payout
+from tests.values.stored_values import Payment, Payout, Response, payout
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
