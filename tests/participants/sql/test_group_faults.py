@@ -1,7 +1,7 @@
 """A faulty function has a defined effect on the replies and data of its group.
 
-``group_faults.json`` has the expected result of each scenario under "common", and each driver's differences under its
-name. On PostgreSQL, for example, a swallowed error aborts the transaction.
+``group_faults.json`` has the expected result of each scenario under "common", and the differences under the name of a
+protocol, a driver or a setup. On PostgreSQL, for example, a swallowed error aborts the transaction.
 """
 
 import json
@@ -39,7 +39,8 @@ def check_faults(
             place = pooler.url(bank.url.rpartition("/")[2])
         results = in_new_process(run_faults, place, driver, functions)
     recorded = json.loads(Path(__file__).with_name("group_faults.json").read_text())
-    expected = recorded["common"] | recorded.get(driver, {})
+    expected = recorded["common"] | (recorded["MySQL protocol"] if kind in ("mariadb", "mysql") else {})
+    expected |= recorded.get(driver, {}) | recorded.get(f"{kind}/{driver}", {})
     assert list(results) == [scenario for scenario in expected if scenario.startswith(tuple(functions))]
     for scenario, result in results.items():
         assert result == expected[scenario], scenario
