@@ -135,7 +135,9 @@ def test_wait_for_the_lease_of_a_key(shop: Shop, waits: Waits, is_cancelled: boo
 
     async def main() -> None:
         async with open_runner(shop, connects_late=True) as start:
-            await overlap(partial(start, key="k"), do_nothing, spend, waits, "steps.request", is_cancelled=is_cancelled)
+            await overlap(
+                partial(start, key="k"), do_nothing, spend, waits, "steps.keys.request", is_cancelled=is_cancelled
+            )
 
     asyncio.run(main())
     assert shop.spent == (0, 0)
@@ -194,7 +196,7 @@ def test_wait_for_a_retry_and_for_the_undo_of_a_changed_step(shop: Shop, provide
             await start(buy, key="k")
 
     waits.at("client.txn.retry", lambda: None)
-    waits.at("steps.calls", lambda: None)
+    waits.at("steps.transaction.calls", lambda: None)
     asyncio.run(main())
     assert provider.paid == [600]
 
@@ -214,7 +216,7 @@ def test_wait_for_the_thread_of_a_cancelled_step(shop: Shop, provider: Provider,
 
     may_return = Event()
     provider.hooks["charge"] = partial(may_return.wait, 60)
-    waits.at("steps.request", may_return.set)
+    waits.at("steps.keys.request", may_return.set)
     with pytest.raises(KeyError):
         asyncio.run(main())
     assert shop.run_worker() == []

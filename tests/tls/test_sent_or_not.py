@@ -87,10 +87,10 @@ class InterruptedLock:
         self._lock = threading.Lock()
         self._is_first = True
 
-    def acquire(self, blocking: bool = True) -> bool:
-        return self._lock.acquire(blocking)
+    def __enter__(self) -> None:
+        self._lock.acquire()
 
-    def release(self) -> None:
+    def __exit__(self, *_: object) -> None:
         self._lock.release()
         is_first, self._is_first = self._is_first, False
         if is_first:

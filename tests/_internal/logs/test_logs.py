@@ -121,7 +121,7 @@ def test_full_log_is_rotated_before_start(tmp_path: Path, size: int, rotated: bo
 @pytest.fixture
 def process(tmp_path: Path) -> Iterator[LocalProcess]:
     program = (
-        "import logging, signal, time; from raftcoord._internal import logs\n"
+        "import logging, signal, time; from raftcoord._internal.logs import log_setup\n"
         "log_setup.log_to_stderr('%(name)s: %(message)s'); hangups = []\n"
         "signal.signal(signal.SIGHUP, lambda *_: hangups.append(log_setup.on_hangup(lambda: exit(3))))\n"
         "print('raftcoord node x ready: here', flush=True)\n"
@@ -197,7 +197,8 @@ def test_last_lines_include_rotated_files(tmp_path: Path) -> None:
 
 def test_json_log_includes_metadata_and_traceback(tmp_path: Path) -> None:
     program = (
-        "import logging; from raftcoord._internal import logs; log_setup.log_to_stderr('%(message)s', node='n1')\n"
+        "import logging; from raftcoord._internal.logs import log_setup\n"
+        "log_setup.log_to_stderr('%(message)s', node='n1')\n"
         "log = logging.getLogger('raftcoord.node'); log.warning('%s says\\n\\x1b[2J\\u202e', 'bank-a')\n"
         "log.info('x' * 1_000_000)\n"
         "try: 1 / 0\n"
@@ -215,13 +216,14 @@ def test_json_log_includes_metadata_and_traceback(tmp_path: Path) -> None:
 
 
 def test_unknown_log_format_is_refused() -> None:
-    done = in_format("jsn", "from raftcoord._internal import logs; log_setup.log_to_stderr('%(message)s')")
+    done = in_format("jsn", "from raftcoord._internal.logs import log_setup; log_setup.log_to_stderr('%(message)s')")
     assert done.stderr.endswith("ConfigError: RAFTCOORD_LOG_FORMAT is 'jsn'; set it to text or json\n")
 
 
 def test_log_level_does_not_hide_startup_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     program = (
-        "import logging; from raftcoord._internal import logs; from raftcoord.processes import readiness as starting\n"
+        "import logging; from raftcoord._internal.logs import log_setup\n"
+        "from raftcoord.processes import readiness as starting\n"
         "log_setup.log_to_stderr('%(message)s')\n"
         "log = logging.getLogger('raftcoord.node'); log.info('a detail'); log.warning('a warning'); "
         "starting.log.info('reading')"

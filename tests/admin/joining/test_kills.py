@@ -11,7 +11,7 @@ from tests.support.until import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts nodes and commands")]
 
-WRITE = "_internal.permissions.replace_file"
+WRITE = "_internal.files.permissions.replace_file"
 INVITER = "admin.joining.inviter._Inviter"
 STAGES: dict[str, Kill] = {
     "invite: authority half created": (WRITE, 3),

@@ -121,7 +121,7 @@ def serve(holds: Holds, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[
         seat: int, timeout_ms: int = 60_000, queued_ms: int = 0, on_retry: Callable[[int], None] = lambda _: None
     ) -> tuple[Vote, int]:
         now_ms = began_ms = wall_ms()
-        for module in ("managed", "database"):
+        for module in ("managed.participant", "database"):
             monkeypatch.setattr(f"raftcoord.participants.{module}.clock_ms", lambda: now_ms)
         replies = holds.run([prepare(seat)._replace(deadline_ms=began_ms + timeout_ms)])
         while not replies:

@@ -109,8 +109,8 @@ def test_job_properties_decode_owner_column() -> None:
 
 
 def test_only_states_module_reads_job_owner() -> None:
-    package = Path(states.__file__).parents[1]
-    paths = [path for each in ("steps/*.py", "admin/job*.py") for path in package.glob(each)]
-    paths.remove(package / "steps" / "home_branch.py")  # it reads the owners of claims
+    package = Path(states.__file__).parents[2]
+    paths = [path for each in ("steps/**/*.py", "admin/job*.py") for path in package.glob(each)]
+    paths.remove(package / "steps/transaction/home_branch.py")  # it reads the owners of claims
     reads = re.compile(r"(?<!owner=job)(?<!owner=\{job)\.owner\b|\bowner (<>|IN|= ['C])")  # a lease may be compared
     assert [path.name for path in paths if reads.search(path.read_text())] == ["states.py"]
