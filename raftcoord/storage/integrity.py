@@ -14,8 +14,8 @@ from typing import Any, Final
 from raftcoord.core.tables.table import RowFormat
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.directory import ReadProgress
-from raftcoord.storage.records import DECODE_ERRORS, Entry, get_epoch, log_crc, meta_crc, read_field
-from raftcoord.storage.schema import NODE_DB_ID, PAGE_BYTES, file_format_version, schema, stored_tables
+from raftcoord.storage.records import DECODE_ERRORS, Entry, get_epoch, log_crc, read_field
+from raftcoord.storage.schema import NODE_DB_ID, PAGE_BYTES, file_format_version, meta_crc, schema, stored_tables
 
 _HEADER_BYTES: Final = 100
 

@@ -15,6 +15,7 @@ import msgpack
 from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.members import ClusterMembers
 from raftcoord.core.tables.table import TableField
+from raftcoord.storage.schema import meta_crc
 
 INDEX_MAX: Final = (1 << 63) - 1
 """The largest log index and term. SQLite's INTEGER is signed and has 64 bits."""
@@ -130,11 +131,6 @@ INITIAL_FIELDS: Final = {name: field.default for name, field in FIELDS.items()}
 def log_crc(index: int, term: int, data: bytes) -> int:
     """Return the checksum of a log entry."""
     return crc32(data, crc32(_LOG_KEY.pack(index, term)))
-
-
-def meta_crc(key: str, value: bytes) -> int:
-    """Return the checksum of a meta row."""
-    return crc32(value, crc32(key.encode()))
 
 
 def _meta_row(key: str, value: object) -> tuple[str, bytes, int]:

@@ -15,12 +15,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
+from zlib import crc32
 
 from raftcoord._internal import portable
 from raftcoord._internal.sqlite_version import require_sqlite
-from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.table import RowFormat
 from raftcoord.core.tables.version import NEWEST
+lazy from raftcoord.core.ledger import TABLES  # peek.py needs no table
 
 DB_FILE: Final = "node.db"
 FIRST_JOURNAL_FORMAT: Final = 3
@@ -68,6 +69,11 @@ def schema(application_id: int, form: int) -> dict[str, str]:
         tables[name] = rows.sql
         tables.update(rows.indexes if is_node_db else {})
     return tables
+
+
+def meta_crc(key: str, value: bytes) -> int:
+    """Return the checksum of a meta row."""
+    return crc32(value, crc32(key.encode()))
 
 
 def uri(path: Path, query: str) -> str:

@@ -17,7 +17,8 @@ from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage import files, integrity, journal, schema, watermark
 from raftcoord.storage.files import ANCHOR
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
-from raftcoord.storage.records import log_crc, meta_crc
+from raftcoord.storage.records import log_crc
+from raftcoord.storage.schema import meta_crc
 from tests.storage.sample_data import BINDINGS, contents, files_of, fill, info_of, items, opened, rows, write
 from tests.support import forking
 
