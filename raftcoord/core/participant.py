@@ -40,12 +40,15 @@ import enum
 from typing import Final, NamedTuple
 
 from raftcoord.errors import RaftcoordError
-from raftcoord.types import TxId
+from raftcoord.types import TxId, Vote
 
 __all__ = ["TABLE", "Action", "Ask", "BranchState", "Rule"]
 
 STOPPING: Final = "stopping"
 """The detail key of the ``unavailable`` error with which a stopping instance returns a request."""
+
+REFUSAL: Final = "refusal"
+"""The detail key of a failed prepare's error that holds the vote of a RefusedButPrepared."""
 
 AWAITS_LATER_STEP: Final = "awaits_later_step"
 """The detail key of the ``unavailable`` error with which a node withholds the abort of a saga's step."""
@@ -69,6 +72,14 @@ FAILING_OUTCOME_ADVICE: Final = (
 
 class ParticipantFailed(RaftcoordError):
     """A participant raised an unexpected error. The branch may or may not be prepared."""
+
+
+class RefusedButPrepared(ParticipantFailed):
+    """A step has voted no, but its branch stays prepared. It accepts another prepare, and needs an abort."""
+
+    def __init__(self, vote: Vote) -> None:
+        super().__init__(f"the step was refused, and is undone unless a retry succeeds: {vote.reason}")
+        self.vote = vote
 
 
 class BranchState(enum.Enum):

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from raftcoord.core.participant import RefusedButPrepared
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.conformance import ParticipantConformance
@@ -399,7 +400,7 @@ def test_step_is_undone_if_its_repeat_is_refused(tmp_path: Path) -> None:
     txid, first, second = TxId.new(), Uncertain(tmp_path), Refused(tmp_path)
     first.run([Prepare(txid, {"seat": "A1"}, txid.ms + 60_000)])
     assert first.service.seats() == ["A1"]
-    with pytest.raises(ParticipantFailed, match="an earlier call"):
+    with pytest.raises(RefusedButPrepared, match="the service is closed"):
         second.prepare(txid, {"seat": "A1"})
     second.abort(txid)
     assert first.service.seats() == []

@@ -151,6 +151,9 @@ class Participant(abc.ABC):
     _can_return_payloads = False
     """Whether the participant implements ``_read_for_operator``."""
 
+    _calls_service = False
+    """Whether the participant is a RemoteStep, whose effects are outside its own store."""
+
     def identity(self) -> str:
         """Return the identity of the stored state as 32 hexadecimal digits (obligation 10).
 

@@ -5,6 +5,7 @@ The ledger stores the reason, so raftcoord puts no value of the payload into it.
 Below cluster version 6, the ledger stores only the reason; see _internal/abort_reasons.py before you reword one.
 """
 
+import json
 import logging
 from typing import Final
 
@@ -15,9 +16,10 @@ from raftcoord.core.participant import BranchState
 from raftcoord.databases.error_descriptions import describe_error, describe_violation, remove_quoted
 from raftcoord.errors import AbortCause, validate_code
 from raftcoord.participants.interface import ParticipantFailed
-from raftcoord.types import TxId, Vote
+from raftcoord.types import TxId, Vote, VoteKind
 
 _log: Final = logging.getLogger("raftcoord.participants")
+_REFUSAL_PREFIX: Final = "no:"
 
 
 class VoteNo(Exception):
@@ -62,8 +64,19 @@ def payload_mismatch_vote(txid: TxId) -> Vote:
     return Vote.no(table.payload_mismatch_reason(txid), cause=AbortCause.OTHER)
 
 
-def already_finished_vote(state: BranchState, txid: TxId) -> Vote:
-    """Return the no vote for a finished branch. After an abort, the same work may succeed under a new txid."""
+def encode_refusal(vote: Vote) -> str:
+    """Return the text to store for a branch that has ended with the no vote ``vote``."""
+    return _REFUSAL_PREFIX + json.dumps([vote.reason, vote.code, vote.cause.value]).encode().hex()
+
+
+def already_finished_vote(state: BranchState, txid: TxId, text: str = "") -> Vote:
+    """Return the no vote for a finished branch, whose stored text is ``text``.
+
+    A recorded refusal is repeated. After any other abort, the same work may succeed under a new txid.
+    """
+    if text.startswith(_REFUSAL_PREFIX):
+        reason, code, recorded = json.loads(bytes.fromhex(text.removeprefix(_REFUSAL_PREFIX)))
+        return Vote(VoteKind.NO, reason, None, AbortCause(recorded), code)
     cause = AbortCause.DECIDED_ELSEWHERE if state is BranchState.ABORTED else AbortCause.VOTED_NO
     return Vote.no(table.refusal(state, txid), cause=cause)
 

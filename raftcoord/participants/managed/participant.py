@@ -668,7 +668,7 @@ def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | 
     if action is Action.VOTE:
         return None
     if action is Action.REFUSE:
-        return votes.already_finished_vote(state, request.txid)
+        return votes.already_finished_vote(state, request.txid, text)
     stored = StoredBranch.parse(text)
     if not stored.has_payload(request.payload):
         return payload_mismatch_vote(request.txid)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftcoord._internal.logs.sanitize import sanitize
+from raftcoord.api.messages import voters
 from raftcoord.api.messages.roster import NodeAddress, RosterCache
 from raftcoord.api.operations import Operation
 from raftcoord.config import Address
@@ -50,6 +51,8 @@ class NodeLinks:
         self._hello = {"name": instance.name, "instance": instance.id}
         if instance.cluster_name:
             self._hello["cluster_name"] = instance.cluster_name
+        if instance.participant._calls_service:
+            self._hello[voters.CALLS_SERVICE] = "1"
         self._configured = [
             self._new_link(each if isinstance(each, NodeAddress) else NodeAddress(each.host, each.port))
             for each in addresses

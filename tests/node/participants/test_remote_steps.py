@@ -1,0 +1,60 @@
+"""What a node receives from the worker of a RemoteStep."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord._internal.env import Env
+from raftcoord.config import Address
+from raftcoord.node.participants.sessions import ParticipantSession, VoteUnknown
+from raftcoord.participants.interface import Participant
+from raftcoord.participants.interface.clusters import split_by_cluster
+from raftcoord.participants.worker import Worker
+from raftcoord.types import TxId, Vote
+from tests.node.world import serving_one
+from tests.participants import saga_steps
+from tests.participants.test_repeated_steps import DECLINED, SEAT, Scripted, decline
+from tests.support.until import async_until
+
+REAL_TIME = True
+
+
+@asynccontextmanager
+async def connect(participant: Participant) -> AsyncIterator[ParticipantSession]:
+    """Serve ``participant``, and yield its session at a node."""
+    async with serving_one() as served:
+        worker = Worker(participant, "step", [Address("127.0.0.1", served.node.client_port)], Env.real())
+        running = asyncio.create_task(worker.run())
+        try:
+            await async_until(lambda: served.node.sessions.live_sessions("step"))
+            yield served.node.sessions.live_sessions("step")[0]
+        finally:
+            worker.stop()
+            await running
+
+
+async def test_node_receives_decline_that_follows_exception(tmp_path: Path) -> None:
+    step = Scripted(tmp_path, TimeoutError(), decline())
+    txid = TxId.new()
+    votes = asyncio.Queue[Vote | VoteUnknown]()
+    async with connect(step) as session:
+        for refusal in (None, DECLINED):
+            session.endpoint.prepare(txid, SEAT, 5000, votes.put_nowait, False, 0)
+            vote = await votes.get()
+            assert isinstance(vote, VoteUnknown)
+            assert vote.refusal == refusal
+    step.abort(txid)
+    assert (step.undone, step.service.seats()) == ([txid], [])
+    step.close()
+
+
+@pytest.mark.parametrize("clusters", [["shop"], ["shop", "other"]])
+@pytest.mark.parametrize(("make", "calls_service"), [(saga_steps.seats, True), (saga_steps.orders, False)])
+async def test_node_recognizes_remote_step(make: Any, calls_service: bool, clusters: list[str], tmp_path: Path) -> None:
+    with closing(make(tmp_path)) as whole:
+        async with connect(split_by_cluster(whole, clusters)[0]) as session:
+            assert session.calls_service is calls_service
