@@ -46,6 +46,14 @@ class Enclosure:
 _enclosures: Final[ContextVar[tuple[ref[Enclosure], ...]]] = ContextVar("raftcoord_enclosures", default=())
 """This context's enclosures, oldest first."""
 
+_function: Final[ContextVar[Enclosure | None]] = ContextVar("raftcoord_function", default=None)
+"""The enclosure of the participant's function that this context runs. ``separately`` does not hide it."""
+
+
+def is_in_participant() -> bool:
+    """Return whether the caller runs inside a participant's function."""
+    return (function := _function.get()) is not None and function.is_open
+
 
 def _list_enclosures() -> list[Enclosure]:
     return [enclosure for each in _enclosures.get() if (enclosure := each()) is not None and enclosure.is_open]
@@ -63,8 +71,9 @@ def refuse_if_nested(what: str, *, has_key: bool = False, own: Enclosure | None 
 
 @contextmanager
 def enclose(enclosure: Enclosure) -> Iterator[None]:
-    """Run the block inside ``enclosure`` only."""
+    """Run a participant's function inside ``enclosure`` only."""
     token = _enclosures.set((ref(enclosure),))
+    _function.set(enclosure)
     try:
         enclosure.is_open = True
         yield

@@ -7,7 +7,8 @@ Up to ``concurrency`` items are read ahead. Each waits in the event loop until b
 slow consumer of the results does not count as latency.
 
 The window cannot foresee a sudden slowdown, which makes the items that are already running time out. Those are
-submitted again through the narrowed window, unless the caller has fixed their txid or their number of attempts.
+submitted again through the narrowed window, unless the caller has fixed their txid or their number of attempts. Sagas
+and items with a RemoteStep are not submitted again, because their first attempt has had visible effects.
 A participant that does not even apply the abort counts as down, and its further timeouts do not hold the batch back.
 """
 
@@ -23,9 +24,9 @@ from typing import Any, Final, Protocol
 from raftcoord.api import fields
 from raftcoord.client.batch_window import BatchWindow, Slot
 from raftcoord.client.locks import ClientLocks
-from raftcoord.client.transport.attempts import Executor
+from raftcoord.client.transport.attempts import Executor, find_remote_step
 from raftcoord.client.transport.background import BackgroundLoop
-from raftcoord.client.transport.deadlines import validate_attempts
+from raftcoord.client.transport.deadlines import SAGA_TIMEOUT_S, validate_attempts
 from raftcoord.client.txn.locks import LockOwner
 from raftcoord.errors import AbortCause, InDoubt, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.types import Answer, NoOutcome, Outcome, Payload, TxId
@@ -100,7 +101,8 @@ class BatchSubmitter:
         self._locks = locks
         self._concurrency = concurrency
         self._timeout = fields.validate_seconds(timeout)
-        self._wait = fields.WAIT.give(wait)
+        self._saga_timeout = SAGA_TIMEOUT_S if type(timeout) is fields.DefaultTimeout else self._timeout
+        self._wait = fields.SUBMIT_WAIT.give(wait)
         self._attempts = None if attempts is None else validate_attempts(attempts)
         self._wants_results = fields.FLAG.give(results)
         self._window = BatchWindow(concurrency, self._timeout)
@@ -162,10 +164,11 @@ class BatchSubmitter:
     async def _submit(self, item: Any, flow: LockOwner) -> Outcome | NoOutcome:
         """Submit one item on behalf of ``flow``, the thread or task that waits for the result."""
         txid, payloads, *locks = item if isinstance(item, tuple) and len(item) in (2, 3) else (None, item)
-        submit = self._client.saga if isinstance(payloads, list) else self._client.submit
+        is_saga = isinstance(payloads, list)
+        submit = self._client.saga if is_saga else self._client.submit
         named = {"locks": locks[0]} if locks and locks[0] else {}
         try:
-            if named and isinstance(payloads, list):
+            if named and is_saga:
                 raise LocalProtocolError(
                     "a saga cannot hold locks; call saga(..., wait='completed') inside a client.locks() block instead"
                 )
@@ -181,8 +184,9 @@ class BatchSubmitter:
                 if named["key"] is None:
                     raise LocalProtocolError("the pair (key, created_ms) needs a key; created_ms may be None")
                 txid = None
-            send = partial(submit, payloads, txid=txid, timeout=self._timeout, wait=self._wait, **named)
-            repeats = _REPEATS_MAX if txid is None and self._attempts is None else 0
+            timeout = self._saga_timeout if is_saga else self._timeout
+            send = partial(submit, payloads, txid=txid, timeout=timeout, wait=self._wait, **named)
+            repeats = _REPEATS_MAX if txid is None and self._attempts is None and not is_saga else 0
             return await self._send_in_window(send, payloads, repeats)
         except RaftcoordError as error:
             return NoOutcome(error)
@@ -205,7 +209,7 @@ class BatchSubmitter:
                 # its slot, so that no item starts before they have finished.
                 is_released = await self._release(timed_out, payloads, slot.size * self._timeout)
                 self._may_have_outcomes_queued = False
-                if is_alone or not is_released or not repeats:
+                if is_alone or not is_released or not repeats or await self._may_call_service(payloads):
                     return result
                 repeats -= 1
                 if slot.size > 1:  # otherwise the queue is empty now, so the item keeps its slot
@@ -250,6 +254,13 @@ class BatchSubmitter:
         if unreleased is not None:
             self._hung.add(unreleased)
         return unreleased is None
+
+    async def _may_call_service(self, payloads: Submittable) -> bool:
+        try:
+            step = await find_remote_step(self._get_executor(), _list_participants(payloads), self._timeout)
+        except RaftcoordError:
+            return True
+        return step is not None
 
 
 def _list_participants(payloads: Submittable) -> list[str]:

@@ -3,7 +3,7 @@
 from enum import IntEnum
 from typing import Any, Final
 
-from raftcoord.api.operations import ALIVE, HAND_OVER, TICKET_KEY, Operation
+from raftcoord.api.operations import ALIVE, TICKET_KEY, Operation
 from raftcoord.errors import Unavailable
 
 STOPPING_MESSAGE: Final = "this node is stopping; ask another one"
@@ -29,7 +29,7 @@ class Shutdown:
 
     def check_accepts(self, operation: Operation[Any, Any]) -> None:
         """Raise Unavailable if the node is stopping and ``operation`` would be new work."""
-        if self._stage is not Stage.RUNNING and not operation.reads and operation not in (ALIVE, HAND_OVER, TICKET_KEY):
+        if self._stage is not Stage.RUNNING and not operation.reads and operation not in (ALIVE, TICKET_KEY):
             raise Unavailable(STOPPING_MESSAGE)
 
     @property

@@ -84,12 +84,14 @@ class BoundKey(NamedTuple):
         is_supported: Whether the cluster's version has bindings.
         gap: The event after which bindings may be missing, or None.
         txid: For ``find_key``, the latest attempt that is decided, or else the first attempt, in hex.
+        is_new: For ``bind_key``, whether the node had no binding when the request arrived.
     """
 
     created_ms: int | None
     is_supported: bool
     gap: str | None = None
     txid: str | None = None
+    is_new: bool = False
 
 
 def describe_gap(cause: str) -> str:
@@ -106,9 +108,9 @@ def describe_refused_keys(answering: Mapping[str, NodeStatus]) -> str:
 
 def _read_bound_key(result: Any) -> BoundKey:
     match result:
-        case [created_ms, bool(is_supported), str() | None as gap, str() | None as txid, *_]:
+        case [created_ms, bool(is_supported), str() | None as gap, str() | None as txid, *more]:
             if created_ms is None or is_time_ms(created_ms):
-                return BoundKey(created_ms, is_supported, gap, txid)
+                return BoundKey(created_ms, is_supported, gap, txid, more[:1] == [True])
     raise UnreadableAnswer(result)
 
 

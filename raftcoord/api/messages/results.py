@@ -1,12 +1,11 @@
 """The results that a submit stores with its COMMIT (core/tables/results.py)."""
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 
 from raftcoord import limits
-from raftcoord.api import fields
 from raftcoord.errors import LocalProtocolError
 from raftcoord.rpc import frames
 from raftcoord.types import Payload
@@ -28,13 +27,3 @@ def pack_results(results: Mapping[str, Payload]) -> bytes:
 def unpack_results(packed: bytes) -> dict[str, Payload]:
     results: dict[str, Payload] = msgpack.unpackb(packed)
     return results
-
-
-def _read_results(value: Any) -> dict[str, Payload]:
-    results: dict[str, Payload] = fields.PAYLOADS.read(value)
-    pack_results(results)
-    return results
-
-
-RESULTS: Final = fields.make_field(_read_results, fields.PAYLOADS.schema)
-"""The participants' return values, keyed by their names."""

@@ -4,6 +4,7 @@ reports/explain.py combines the traces from all nodes.
 """
 
 import enum
+import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -184,13 +185,26 @@ _VOTE_LABELS: Final = {
 }
 
 
-def collect_votes(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
+def find_coordinator(traces: Iterable[Trace]) -> tuple[Trace, TraceStep] | None:
+    """Return the coordinating node's trace and its SUBMITTED step. Of several, it is the first with the decision."""
+
+    def get_decided_ms(found: tuple[Trace, TraceStep]) -> float:
+        return next((step.first_ms for step in found[0].steps if step.kind is StepKind.DECIDED), math.inf)
+
+    submits = ((trace, step) for trace in traces for step in trace.steps if step.kind is StepKind.SUBMITTED)
+    return min(submits, key=get_decided_ms, default=None)
+
+
+def collect_votes(row: Row | None, traces: Sequence[Trace]) -> list[BranchVote]:
     """Return the vote of every known branch, given the decision (if any) and all nodes' traces.
 
     Only the coordinating node's trace has every vote. For a COMMIT, the ledger lists the branches that voted yes. For
     an ABORT, it lists the branches that may be prepared, so their votes cannot be inferred.
     """
     causes = {row["branch"]: row["reason"]} if row and row["branch"] else {}
+    if (coordinator := find_coordinator(traces)) is not None:
+        yes = row["branches"] if row and row["state"] is State.COMMITTED else ()
+        return list(_votes_from_trace(*coordinator, yes, causes))
     called: dict[str, BranchVote] = {}
     for trace in traces:
         for step in trace.steps:
@@ -198,10 +212,6 @@ def collect_votes(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
                 called[step.branch] = BranchVote(step.branch, *step.detail.partition(NO_VOTE[-2:])[::2])
             elif step.kind is StepKind.ASKED:
                 called.setdefault(step.branch, BranchVote(step.branch, "none", ""))
-        submitted = next((step for step in trace.steps if step.kind is StepKind.SUBMITTED), None)
-        if submitted is not None:
-            yes = row["branches"] if row and row["state"] is State.COMMITTED else ()
-            return list(_votes_from_trace(trace, submitted, yes, causes))
     recorded = {} if row is None else {each.branch: each for each in _votes_from_ledger(row, causes)}
     proven = {name: each for name, each in recorded.items() if each.vote != UNKNOWN_VOTE}
     return list((recorded | called | proven).values())

@@ -15,7 +15,15 @@ from typing import Any, Final, NamedTuple
 from raftcoord._internal.abort_reasons import LOST_CODE
 from raftcoord.api.answers import DamageRow, Row
 from raftcoord.api.messages.keys import BoundKey, describe_gap
-from raftcoord.api.messages.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, collect_votes
+from raftcoord.api.messages.tracing import (
+    NO_VOTE,
+    BranchVote,
+    StepKind,
+    Trace,
+    TraceStep,
+    collect_votes,
+    find_coordinator,
+)
 from raftcoord.api.reports.problems import START_RESOLVER_ADVICE, Problem, ProblemKind
 from raftcoord.api.reports.times import format_duration, format_timestamp
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
@@ -181,7 +189,8 @@ class _ExplanationBuilder:
 
     def _find_coordinator(self) -> str:
         """Return the coordinating node, or "" if a client was the coordinator or the trace has expired."""
-        return next((trace.node for trace in self._traces if _find_step(trace, StepKind.SUBMITTED)), "")
+        found = find_coordinator(self._traces)
+        return "" if found is None else found[0].node
 
     def _describe_outstanding(self, row: Row) -> Iterator[str]:
         undos = row.get("undos") or []

@@ -5,19 +5,17 @@ when the saga commits, and undoes its work when the saga aborts. The rules of tw
 proposal, every answer is the recorded outcome, and an abort goes to every step that may have done something. There are
 two more rules:
 
-- A step gets its prepare request after all earlier ones have voted yes, and the first one when the participants of all
-  steps are connected. So no work is done and undone because a participant is down.
+- A step gets its prepare request after all earlier ones have voted yes.
 - An abort goes to the last step first, and to each other step after the next one has acknowledged. At the deadline the
   coordinator hands all remaining steps to the node's delivery, and ends.
 
 From then on, and after a crash, the ledger keeps the order (tables/sagas.py). Below SAGA_ORDER_VERSION nothing does.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from raftcoord.core.protocols.two_phase import (
     Ballot,
-    BallotEvent,
     BranchAcknowledged,
     Coordinator,
     Deliver,
@@ -25,7 +23,6 @@ from raftcoord.core.protocols.two_phase import (
     Event,
     Phase,
     ReplyDeadline,
-    SendPrepare,
 )
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.types import Verdict, Vote
@@ -36,8 +33,8 @@ class Saga(Coordinator):
 
     __slots__ = ("_to_undo",)
 
-    def __init__(self, steps: Iterable[str], *, wait_completed: bool = False, digest: str | None = None) -> None:
-        super().__init__(steps, wait_completed=wait_completed, digest=digest)
+    def __init__(self, steps: Iterable[str], *, awaited: Container[Verdict] = (), digest: str | None = None) -> None:
+        super().__init__(steps, awaited=awaited, digest=digest)
         self._to_undo: list[str] = []
 
     @property
@@ -58,28 +55,12 @@ class Saga(Coordinator):
 
     # -- forward --------------------------------------------------------------------------------------------------
 
-    def _begin(self, connected: frozenset[str]) -> list[Effect]:
-        self.phase = Phase.PREPARING
-        for step in self.ballots:
-            if step in connected:
-                self._update_ballot(step, BallotEvent.TOO_EARLY)
-        return self._prepare_next_step()
-
-    def _on_connected(self, branch: str) -> list[Effect]:
-        if self.ballots[branch] is not Ballot.ABSENT:
-            return []
-        self._update_ballot(branch, BallotEvent.TOO_EARLY)
-        return self._prepare_next_step()
-
     def _on_vote(self, branch: str, vote: Vote) -> list[Effect]:
-        return super()._on_vote(branch, vote) or self._prepare_next_step()
+        return super()._on_vote(branch, vote) or self._request_votes()
 
-    def _prepare_next_step(self) -> list[Effect]:
+    def _request_votes(self) -> list[Effect]:
         step = self._first_branch_with(Ballot.WAITING)
-        if step is None or self._first_branch_with(Ballot.ABSENT) is not None:
-            return []
-        self._update_ballot(step, BallotEvent.CONNECTED)
-        return [SendPrepare(step)]
+        return [] if step is None else [self._ask(step)]
 
     # -- compensation ---------------------------------------------------------------------------------------------
 

@@ -32,11 +32,11 @@ the reply to the caller. A missing key is a bug, which ``broken`` reports.
 """
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import no_vote_reason, not_connected_reason, vote_timeout_reason
+from raftcoord._internal.abort_reasons import no_vote_reason, vote_timeout_reason
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.errors import AbortCause, broken, check
 from raftcoord.types import State, Verdict, Vote, VoteKind
@@ -45,9 +45,7 @@ from raftcoord.types import State, Verdict, Vote, VoteKind
 
 
 class Started(NamedTuple):
-    """The transaction starts. ``connected`` lists the branches whose participants are connected."""
-
-    connected: frozenset[str]
+    """The transaction starts. All its participants are connected."""
 
 
 class NotBegun(NamedTuple):
@@ -61,14 +59,8 @@ class NotBegun(NamedTuple):
     cause: AbortCause = AbortCause.OTHER
 
 
-class Connected(NamedTuple):
-    """The participant of ``branch`` has connected."""
-
-    branch: str
-
-
 class BranchVoted(NamedTuple):
-    """A branch has voted. ``may_be_prepared`` marks a no that followed an unanswered request to another instance."""
+    """A branch has voted. ``may_be_prepared`` marks a no that followed a request with an unknown result."""
 
     branch: str
     vote: Vote
@@ -84,10 +76,6 @@ class Lost(NamedTuple):
     branch: str
     why: str
     cause: AbortCause = AbortCause.CONNECTION_LOST
-
-
-class ConnectDeadline(NamedTuple):
-    """Event: the wait for disconnected participants to connect has timed out."""
 
 
 class PrepareDeadline(NamedTuple):
@@ -119,10 +107,8 @@ class ReplyDeadline(NamedTuple):
 Event = (
     Started
     | NotBegun
-    | Connected
     | BranchVoted
     | Lost
-    | ConnectDeadline
     | PrepareDeadline
     | ProposalDecided
     | ProposalNotKnown
@@ -190,9 +176,7 @@ class Phase(enum.Enum):
 class Ballot(enum.Enum):
     """The state of one branch's vote."""
 
-    ABSENT = "not connected"
-    WAITING = "waits for its turn"
-    """Only in a saga: the participant is connected, and an earlier step is not finished."""
+    WAITING = "not asked yet"
     ASKED = "asked"
     YES = "yes"
     NO = "no"
@@ -203,8 +187,7 @@ class Ballot(enum.Enum):
 class BallotEvent(enum.Enum):
     """An event that changes a ballot."""
 
-    CONNECTED = "connected"
-    TOO_EARLY = "connected before its turn"
+    ASKED = "asked"
     YES = "yes"
     NO = "no"
     READ_ONLY = "read-only"
@@ -223,10 +206,9 @@ class ProposalOutcome(enum.Enum):
 class Move(enum.Enum):
     """The coordinator's action for an event in a phase."""
 
-    BEGIN = "ask those that are connected"
+    BEGIN = "ask for the first votes"
     GIVE_UP = "propose ABORT; no branch was asked"
     COUNT = "record the ballot; ask, propose or keep waiting"
-    GIVE_UP_ABSENT = "propose ABORT if a branch was never asked"
     GIVE_UP_WAITING = "propose ABORT"
     CONCLUDE = "reply and deliver the recorded outcome"
     DOUBT = "reply in doubt, deliver nothing"
@@ -241,49 +223,35 @@ MOVES: Final[dict[tuple[Phase, type[Event]], Move]] = {
     (Phase.NEW, Started): Move.BEGIN,
     (Phase.NEW, NotBegun): Move.GIVE_UP,
     #
-    (Phase.PREPARING, Connected): Move.COUNT,
     (Phase.PREPARING, BranchVoted): Move.COUNT,
     (Phase.PREPARING, Lost): Move.COUNT,
-    (Phase.PREPARING, ConnectDeadline): Move.GIVE_UP_ABSENT,
     (Phase.PREPARING, PrepareDeadline): Move.GIVE_UP_WAITING,
     #
-    (Phase.DECIDING, Connected): Move.IGNORE,
     (Phase.DECIDING, BranchVoted): Move.IGNORE,
     (Phase.DECIDING, Lost): Move.IGNORE,
-    (Phase.DECIDING, ConnectDeadline): Move.IGNORE,
     (Phase.DECIDING, PrepareDeadline): Move.IGNORE,
     (Phase.DECIDING, ProposalDecided): Move.CONCLUDE,
     (Phase.DECIDING, ProposalNotKnown): Move.DOUBT,
     #
-    (Phase.FINISHING, Connected): Move.IGNORE,
     (Phase.FINISHING, BranchVoted): Move.IGNORE,
     (Phase.FINISHING, Lost): Move.IGNORE,
-    (Phase.FINISHING, ConnectDeadline): Move.IGNORE,
     (Phase.FINISHING, PrepareDeadline): Move.IGNORE,
     (Phase.FINISHING, BranchAcknowledged): Move.TICK_OFF,
     (Phase.FINISHING, ReplyDeadline): Move.ANSWER,
     #
-    (Phase.DONE, Connected): Move.IGNORE,
     (Phase.DONE, BranchVoted): Move.IGNORE,
     (Phase.DONE, Lost): Move.IGNORE,
-    (Phase.DONE, ConnectDeadline): Move.IGNORE,
     (Phase.DONE, PrepareDeadline): Move.IGNORE,
     (Phase.DONE, BranchAcknowledged): Move.IGNORE,
     (Phase.DONE, ReplyDeadline): Move.IGNORE,
 }
 
 BALLOTS: Final[dict[tuple[Ballot, BallotEvent], Ballot]] = {
-    (Ballot.ABSENT, BallotEvent.CONNECTED): Ballot.ASKED,
-    (Ballot.ABSENT, BallotEvent.TOO_EARLY): Ballot.WAITING,
-    (Ballot.WAITING, BallotEvent.CONNECTED): Ballot.ASKED,
-    (Ballot.ASKED, BallotEvent.CONNECTED): Ballot.ASKED,
+    (Ballot.WAITING, BallotEvent.ASKED): Ballot.ASKED,
     (Ballot.ASKED, BallotEvent.YES): Ballot.YES,
     (Ballot.ASKED, BallotEvent.NO): Ballot.NO,
     (Ballot.ASKED, BallotEvent.READ_ONLY): Ballot.READ_ONLY,
     (Ballot.ASKED, BallotEvent.LOST): Ballot.SILENT,
-    # A participant that connects again does not vote again.
-    (Ballot.YES, BallotEvent.CONNECTED): Ballot.YES,
-    (Ballot.READ_ONLY, BallotEvent.CONNECTED): Ballot.READ_ONLY,
 }
 
 REPLIES: Final[dict[tuple[Verdict, ProposalOutcome], tuple[type[Reply | ReplyTxidUsed | ReplyInDoubt], Verdict]]] = {
@@ -311,15 +279,15 @@ _COMMIT_BALLOTS: Final = frozenset({Ballot.YES, Ballot.READ_ONLY})
 class Coordinator:
     """The two-phase commit state machine for one transaction. ``branches`` must be non-empty and unique.
 
-    With ``wait_completed``, the reply waits for all acknowledgements. ``digest`` is the payload digest (see Decide).
+    The reply for a verdict in ``awaited`` waits for all acknowledgements. For ``digest``, see Decide.
     """
 
-    __slots__ = ("_digest", "_proposed", "_result", "_wait_completed", "_waiting_for", "ballots", "phase")
+    __slots__ = ("_awaited", "_digest", "_proposed", "_result", "_waiting_for", "ballots", "phase")
 
-    def __init__(self, branches: Iterable[str], *, wait_completed: bool = False, digest: str | None = None) -> None:
+    def __init__(self, branches: Iterable[str], *, awaited: Container[Verdict] = (), digest: str | None = None) -> None:
         self.phase = Phase.NEW
-        self.ballots: dict[str, Ballot] = dict.fromkeys(branches, Ballot.ABSENT)
-        self._wait_completed = wait_completed
+        self.ballots: dict[str, Ballot] = dict.fromkeys(branches, Ballot.WAITING)
+        self._awaited = awaited
         self._digest = digest
         self._proposed: ProposeDecide | None = None
         self._result: DecideResult | None = None
@@ -342,13 +310,12 @@ class Coordinator:
             case Move.COUNT, BranchVoted(branch, vote):
                 self._update_ballot(branch, BallotEvent.LOST)
                 return self._abort_after_no(branch, vote)
-            case Move.COUNT, Connected(branch):
-                return self._on_connected(branch)
             case Move.COUNT, Lost(branch, why, cause):
                 self._update_ballot(branch, BallotEvent.LOST)
                 return self._abort(no_vote_reason(branch, why), branch, cause)
-            case Move.BEGIN, Started(connected):
-                return self._begin(connected)
+            case Move.BEGIN, _:
+                self.phase = Phase.PREPARING
+                return self._request_votes()
             case Move.CONCLUDE, ProposalDecided(result):
                 return self._conclude(result)
             case Move.TICK_OFF, BranchAcknowledged(branch):
@@ -356,12 +323,8 @@ class Coordinator:
                 return [] if self._waiting_for else self._reply_to_caller()
             case Move.GIVE_UP, NotBegun(reason, branch, cause):
                 return self._abort(reason, branch, cause)
-            case Move.GIVE_UP_ABSENT, _:
-                return self._abort_if_not_connected()
             case Move.GIVE_UP_WAITING, PrepareDeadline(after_ms):
-                return self._abort_if_not_connected() or self._abort(
-                    *self._describe_late_vote(after_ms), AbortCause.NO_ANSWER
-                )
+                return self._abort(*self._describe_late_vote(after_ms), AbortCause.NO_ANSWER)
             case Move.DOUBT, _:
                 self.phase = Phase.DONE
                 return [ReplyInDoubt()]
@@ -373,19 +336,12 @@ class Coordinator:
 
     # -- phase one ------------------------------------------------------------------------------------------------
 
-    def _begin(self, connected: frozenset[str]) -> list[Effect]:
-        self.phase = Phase.PREPARING
-        effects: list[Effect] = []
-        for branch in self.ballots:
-            if branch in connected:
-                self._update_ballot(branch, BallotEvent.CONNECTED)
-                effects.append(SendPrepare(branch))
-        return effects
+    def _request_votes(self) -> list[Effect]:
+        return [self._ask(branch) for branch in self.ballots]
 
-    def _on_connected(self, branch: str) -> list[Effect]:
-        before = self.ballots[branch]
-        self._update_ballot(branch, BallotEvent.CONNECTED)
-        return [SendPrepare(branch)] if before is Ballot.ABSENT else []
+    def _ask(self, branch: str) -> Effect:
+        self._update_ballot(branch, BallotEvent.ASKED)
+        return SendPrepare(branch)
 
     def _on_vote(self, branch: str, vote: Vote) -> list[Effect]:
         self._update_ballot(branch, _BALLOT_EVENT_BY_VOTE[vote.kind])
@@ -408,10 +364,6 @@ class Coordinator:
     def _abort_after_no(self, branch: str, vote: Vote) -> list[Effect]:
         reason = vote.reason or f"participant {branch!r} voted no and gave no reason"
         return self._abort(reason, branch, vote.cause, vote.code)
-
-    def _abort_if_not_connected(self) -> list[Effect]:
-        absent = self._first_branch_with(Ballot.ABSENT)
-        return [] if absent is None else self._abort(not_connected_reason(absent), absent, AbortCause.NOT_CONNECTED)
 
     def _describe_late_vote(self, after_ms: int) -> tuple[str, str]:
         late = self._first_branch_with(Ballot.ASKED)
@@ -447,7 +399,7 @@ class Coordinator:
         if meaning is ProposalOutcome.ANOTHERS and result.decision is not None:
             told = tuple(branch for branch in told if branch not in result.decision.branches)
         effects: list[Effect] = [Deliver(verdict, told)] if told else []
-        if self._wait_completed and told and reply is Reply:
+        if verdict in self._awaited and told and reply is Reply:
             self.phase = Phase.FINISHING
             self._result = result
             self._waiting_for = set(told)

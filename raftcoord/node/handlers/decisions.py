@@ -17,13 +17,12 @@ from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord._internal.env import Env
 from raftcoord.api import fields, operations
-from raftcoord.api.messages.results import pack_results
 from raftcoord.api.reports.times import DurationHistogram
 from raftcoord.core import outcome_queries
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result, make_decide
-from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION
+from raftcoord.core.tables.version import CAUSES
 from raftcoord.errors import (
     AbortCause,
     DecisionLost,
@@ -143,8 +142,6 @@ class DecideHandler:
         """
         if request.verdict is Verdict.COMMIT and (request.reason or request.cause or request.branch or request.code):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
-        if request.verdict is Verdict.ABORT and request.results is not None:
-            raise LocalProtocolError("an abort cannot have results; nothing was decided; leave them out")
         if request.reason:
             request = request._replace(reason=callers.format_abort_reason(caller, request.reason))
         txid = request.txid
@@ -163,7 +160,7 @@ class DecideHandler:
         self._handlers.after_read_barrier(NOT_ATTEMPTED, propose, answer, request.timeout_ms)
 
     def _propose(self, request: operations.DecideRequest, ledger: Ledger, answer: OnAnswer) -> None:
-        txid, verdict, branches, reason, timeout_ms, cause, branch, code, digest, results = request
+        txid, verdict, branches, reason, timeout_ms, cause, branch, code = request
 
         def on_result(result: Result | RaftcoordError) -> None:
             answer(self._build_response(txid, verdict, branches, result))
@@ -190,10 +187,6 @@ class DecideHandler:
             command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
         elif code:
             command = command._replace(reason=prefix_with_code(reason, code)[: limits.REASON_LENGTH_MAX])
-        if results is not None:
-            command = command._replace(results=pack_results(results))
-        if digest and ledger.version >= DIGESTS_VERSION:
-            command = command._replace(digest=digest)
         self._pauses.propose(command, deadline, on_result)
 
     def _build_response(

@@ -38,7 +38,6 @@ def add_routes(
     add_local_read = handlers.add_local_read
     add(operations.SUBMIT, handlers.submit)
     add(operations.SAGA, handlers.saga)
-    add(operations.HAND_OVER, handlers.hand_over)
     add(operations.ALIVE, handlers.heartbeats.on_heartbeat)
     add(operations.STATUS, handlers.status)
     add(operations.STATUS_OF_BRANCH, handlers.status_of_branch)

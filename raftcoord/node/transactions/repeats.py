@@ -1,12 +1,12 @@
-"""Honours ``wait="completed"`` for a submit whose decision came from an earlier or concurrent request.
+"""Honours ``wait`` for a submit whose decision came from an earlier or concurrent request.
 
 The ledger shows when the branches that a decision names have applied it. An abort that another node or program has
 proposed names no branches, although any participant of the submit may be prepared. This node therefore delivers such an
 abort itself, in reverse order, as a saga does.
 
-A caller that loses all nodes during this wait does not get the outcome. The Python client therefore gets TxidUsed
-instead, as if the transaction were still running. It then fetches the outcome, and waits by itself. The node waits only
-for HTTP callers.
+A caller that loses all nodes during this wait does not get the outcome. For ``wait="completed"``, which can take long,
+the Python client therefore gets TxidUsed instead, as if the transaction were still running. It then fetches the
+outcome, and waits by itself.
 """
 
 from collections.abc import Callable, Iterable

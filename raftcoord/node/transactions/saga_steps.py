@@ -39,10 +39,10 @@ class StepRecorder:
     def record(self, step: str, on_recorded: OnRecorded) -> None:
         """Record ``step``, retrying until the deadline. ``on_recorded`` is called after this returns."""
         self._on_recorded = on_recorded
-        self._timeout = self._timers.call_at(self._deadline, self.give_up)
+        self._timeout = self._timers.call_at(self._deadline, self._give_up)
         self._propose(step)
 
-    def give_up(self) -> None:
+    def _give_up(self) -> None:
         """Refuse the step that waits for its record, if there is one."""
         reason = "no majority of the nodes has recorded the start of this step in time, so it has not run"
         self._end(Vote.no(reason, cause=AbortCause.UNAVAILABLE))

@@ -4,13 +4,13 @@ The worker calls ``take_due_queries`` to get the queries that are due, and sends
 flight. The caller passes in all times, as seconds on the event loop's clock.
 
 A query is either ``status`` or ``resolve``. ``status`` is read-only, so it is safe while the coordinator collects
-votes. ``resolve`` aborts an undecided transaction. It is allowed after the branch's deadline, or once the coordinator
-disconnects: no other node continues to collect the votes, so the branch would hold its locks needlessly. A ``tx.call``
-branch has PROGRAM as its coordinator, and keeps its deadline regardless of node failures.
+votes. ``resolve`` aborts an undecided transaction. It is allowed after the branch's deadline, or once no node runs the
+transaction, because the branch would hold its locks needlessly. A ``tx.call`` branch has PROGRAM as its coordinator,
+and keeps its deadline regardless of node failures.
 
-After a restart the coordinator is unknown, so the nodes are queried in rotation until one reports that it is running
-the transaction. ``resolve`` is not sent before every node has been queried. Any node reports a live program's
-transaction as running, so the search restarts if that node disconnects.
+The coordinator is unknown after a restart, and after it disconnects, because its caller can send the request to another
+node. The nodes are then queried in rotation until one reports that it is running the transaction. ``resolve`` is not
+sent before every node has been queried. Any node reports a live program's transaction as running.
 
 Every instance of a participant finds the same backlog in their store, and the leader delivers its outcomes to one of
 them. So the queries for a backlog are postponed for as long as it shrinks.
@@ -116,14 +116,19 @@ class InDoubtBranches:
         return bool(self._backlog)
 
     def add(self, txid: TxId, resolve_at: float, query_at: float, coordinator: object = None) -> None:
-        """Start tracking the in-doubt branch ``txid``, unless it is already tracked.
+        """Start tracking the in-doubt branch ``txid``. If it is tracked, only a new coordinator has an effect.
 
         The first query for its outcome is due at ``query_at``. After ``resolve_at``, a query may also ask the node to
         resolve the transaction. ``coordinator`` is the connection on which the prepare arrived.
         """
-        if txid not in self._doubts:
+        branch = self._doubts.get(txid)
+        if branch is None:
             self._doubts[txid] = _InDoubtBranch(resolve_at, query_at, coordinator)
             self._schedule_query(query_at, txid)
+        elif coordinator is not None and branch.coordinator is not PROGRAM:
+            branch.coordinator = coordinator
+            branch.runs = False
+            branch.resolve_at = max(branch.resolve_at, resolve_at)
 
     def add_listed(self, listed: set[TxId], resolve_at: float, now: float) -> None:
         """Track the branches that the store lists as prepared, and query the new ones unless they are a backlog.
@@ -156,17 +161,16 @@ class InDoubtBranches:
             self._schedule_query(now, txid)
 
     def on_coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
-        """Shorten the wait for the branches of a ``coordinator`` that has disconnected.
+        """Search for another node that runs the transactions of a ``coordinator`` that has disconnected.
 
-        If such a branch has a deadline later than ``resolve_at``, its deadline becomes ``resolve_at``.
+        The search begins at ``resolve_at``, which also becomes the deadline of each branch that has a later one.
         """
         for txid, branch in self._doubts.items():
             if branch.coordinator is coordinator and branch.resolve_at > resolve_at:
                 branch.resolve_at = resolve_at
-                if branch.runs:
-                    branch.coordinator = None
-                    branch.runs = False
-                    branch.query_count = 0
+                branch.coordinator = None
+                branch.runs = False
+                branch.query_count = 0
                 if branch.query_at > resolve_at and not branch.open:
                     branch.query_at = resolve_at
                     self._schedule_query(resolve_at, txid)

@@ -103,6 +103,7 @@ class ReplySender:
                 left_s = min(max(left_ms, 0), limits.TIMEOUT_MS_MAX) / 1000 + self._instance.bounds.resolve_grace_s
                 if conn is not None and conn.closed and not is_call:
                     left_s = self._instance.bounds.orphaned_grace_s
+                    conn = None
                 resolve_at = loop_time() + left_s
                 if isinstance(reply, Vote):
                     self._doubts.add(txid, resolve_at, resolve_at, PROGRAM if is_call else conn)

@@ -10,7 +10,7 @@ import pytest
 
 from raftcoord._internal.env import Env
 from raftcoord.config import Address
-from raftcoord.node.participants.sessions import ParticipantSession, VoteUnknown
+from raftcoord.node.participants.sessions import Sessions, VoteUnknown
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.interface.clusters import split_by_cluster
 from raftcoord.participants.worker import Worker
@@ -24,14 +24,14 @@ REAL_TIME = True
 
 
 @asynccontextmanager
-async def connect(participant: Participant) -> AsyncIterator[ParticipantSession]:
-    """Serve ``participant``, and yield its session at a node."""
+async def connect(participant: Participant) -> AsyncIterator[Sessions]:
+    """Serve ``participant``, and yield the sessions of its node."""
     async with serving_one() as served:
         worker = Worker(participant, "step", [Address("127.0.0.1", served.node.client_port)], Env.real())
         running = asyncio.create_task(worker.run())
         try:
             await async_until(lambda: served.node.sessions.live_sessions("step"))
-            yield served.node.sessions.live_sessions("step")[0]
+            yield served.node.sessions
         finally:
             worker.stop()
             await running
@@ -41,7 +41,8 @@ async def test_node_receives_decline_that_follows_exception(tmp_path: Path) -> N
     step = Scripted(tmp_path, TimeoutError(), decline())
     txid = TxId.new()
     votes = asyncio.Queue[Vote | VoteUnknown]()
-    async with connect(step) as session:
+    async with connect(step) as sessions:
+        session = sessions.live_sessions("step")[0]
         for refusal in (None, DECLINED):
             session.endpoint.prepare(txid, SEAT, 5000, votes.put_nowait, False, 0)
             vote = await votes.get()
@@ -56,5 +57,5 @@ async def test_node_receives_decline_that_follows_exception(tmp_path: Path) -> N
 @pytest.mark.parametrize(("make", "calls_service"), [(saga_steps.seats, True), (saga_steps.orders, False)])
 async def test_node_recognizes_remote_step(make: Any, calls_service: bool, clusters: list[str], tmp_path: Path) -> None:
     with closing(make(tmp_path)) as whole:
-        async with connect(split_by_cluster(whole, clusters)[0]) as session:
-            assert session.calls_service is calls_service
+        async with connect(split_by_cluster(whole, clusters)[0]) as sessions:
+            assert ("step" in sessions.remote_steps) is calls_service

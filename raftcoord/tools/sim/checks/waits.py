@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from raftcoord.core.protocols.two_phase import Phase
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.tools.sim.world.cluster import World
 from raftcoord.tools.sim.world.loop import Process
@@ -60,7 +61,7 @@ class Waits:
         for name in self._world.nodes:
             node = self._world.machines[name].node
             running = None if node is None else node.transactions.running.get(txid)
-            if running is not None and (name in self._majority or not (running._proposal or running._awaited_ticket)):
+            if running is not None and (name in self._majority or running.coordinator.phase is Phase.PREPARING):
                 return True
         return False
 
