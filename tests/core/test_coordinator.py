@@ -15,8 +15,6 @@ from raftcoord.core.protocols.two_phase import (
     Ballot,
     BranchAcknowledged,
     BranchVoted,
-    ConnectDeadline,
-    Connected,
     Coordinator,
     Deliver,
     Effect,
@@ -36,7 +34,6 @@ from raftcoord.core.protocols.two_phase import (
     ReplyTxidUsed,
     SendPrepare,
     Started,
-    not_connected_reason,
 )
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import FORGOTTEN, DecideResult
@@ -44,6 +41,7 @@ from raftcoord.errors import AbortCause, Halt
 from raftcoord.types import TxId, Verdict, Vote
 
 TXID = TxId.new(1_700_000_000_000, bytes(10))
+BOTH = (Verdict.COMMIT, Verdict.ABORT)
 
 
 def stands(verdict: Verdict, *branches: str, first: bool = True) -> DecideResult:
@@ -62,7 +60,6 @@ class World:
     coordinator: Coordinator
     asked: frozenset[str] = frozenset()
     answered: frozenset[str] = frozenset()
-    connect_deadline: bool = False
     prepare_deadline: bool = False
     proposal: ProposeDecide | None = None
     result: DecideResult | None = None
@@ -77,7 +74,7 @@ class World:
         c = self.coordinator
         return (
             (c.phase, *c.ballots.values(), self.asked, self.answered, self.acknowledged),
-            (self.connect_deadline, self.prepare_deadline, self.proposal, self.result, self.fate_told),
+            (self.prepare_deadline, self.proposal, self.result, self.fate_told),
             (self.delivered, self.replies),
         )
 
@@ -90,15 +87,12 @@ class Explorer:
     """Visits every reachable state once. ``ends`` holds the states in which the coordinator is done."""
 
     branches: tuple[str, ...]
-    wait_completed: bool
+    awaited: tuple[Verdict, ...]
     seen: set[object] = field(default_factory=set)
     ends: list[World] = field(default_factory=list)
 
     def explore(self) -> None:
-        todo: list[World] = []
-        for connected in subsets(self.branches):
-            made = World(Coordinator(self.branches, wait_completed=self.wait_completed))
-            todo.append(self.after(made, Started(connected)))
+        todo = [self.after(World(Coordinator(self.branches, awaited=self.awaited)), Started())]
         while todo:
             world = todo.pop()
             if world.key() in self.seen:
@@ -113,15 +107,11 @@ class Explorer:
 
     def possible(self, world: World) -> Iterator[Event]:
         for branch in self.branches:
-            if branch not in world.asked:
-                yield Connected(branch)
-            elif branch not in world.answered:
+            if branch not in world.answered:
                 yield BranchVoted(branch, Vote.yes())
                 yield BranchVoted(branch, Vote.no("sold out"))
                 yield BranchVoted(branch, Vote.read_only())
                 yield Lost(branch, "its connection was lost")
-        if not world.connect_deadline:
-            yield ConnectDeadline()
         if not world.prepare_deadline:
             yield PrepareDeadline(100)
         if world.proposal is not None and not world.fate_told:
@@ -149,8 +139,6 @@ class Explorer:
         match event:
             case BranchVoted(branch) | Lost(branch):
                 made = replace(made, answered=made.answered | {branch})
-            case ConnectDeadline():
-                made = replace(made, connect_deadline=True)
             case PrepareDeadline():
                 made = replace(made, prepare_deadline=True)
             case ProposalDecided(result):
@@ -161,8 +149,6 @@ class Explorer:
                 made = replace(made, acknowledged=made.acknowledged | {branch})
             case ReplyDeadline():
                 made = replace(made, reply_deadline=True)
-            case Connected(branch) if SendPrepare(branch) not in effects:
-                made = replace(made, asked=made.asked | {branch}, answered=made.answered | {branch})
         for effect in effects:
             made = self.check(made, effect, ballots_before)
         return made
@@ -202,7 +188,7 @@ class Explorer:
                 return replace(world, delivered=(*world.delivered, effect))
             case Reply(result) | ReplyTxidUsed(result):
                 assert result is world.result, "an answer that the ledger did not give"
-                if self.wait_completed and isinstance(effect, Reply):
+                if isinstance(effect, Reply) and result.decision and result.decision.verdict in self.awaited:
                     assert world.told() <= world.acknowledged or world.reply_deadline
                 return replace(world, replies=(*world.replies, effect))
             case ReplyInDoubt():
@@ -217,17 +203,10 @@ def clone(coordinator: Coordinator) -> Coordinator:
     return made
 
 
-def subsets(names: tuple[str, ...]) -> Iterator[frozenset[str]]:
-    for bits in range(1 << len(names)):
-        yield frozenset(name for i, name in enumerate(names) if bits >> i & 1)
-
-
-@pytest.mark.parametrize(
-    ("branches", "wait_completed"),
-    [(("a",), False), (("a",), True), (("a", "b"), False), (("a", "b"), True), (("a", "b", "c"), False)],
-)
-def test_invariants_hold_for_every_event_order(branches: tuple[str, ...], wait_completed: bool) -> None:
-    explorer = Explorer(branches, wait_completed)
+@pytest.mark.parametrize("awaited", [(), (Verdict.COMMIT,), BOTH])
+@pytest.mark.parametrize("branches", [("a",), ("a", "b"), ("a", "b", "c")])
+def test_invariants_hold_for_every_event_order(branches: tuple[str, ...], awaited: tuple[Verdict, ...]) -> None:
+    explorer = Explorer(branches, awaited)
     explorer.explore()
     assert explorer.ends
     for end in explorer.ends:
@@ -246,7 +225,7 @@ def test_invariants_hold_for_every_event_order(branches: tuple[str, ...], wait_c
 
 
 def test_exploration_covers_all_phases_and_replies() -> None:
-    explorer = Explorer(("a", "b"), wait_completed=True)
+    explorer = Explorer(("a", "b"), awaited=BOTH)
     explorer.explore()
     met = {key[0][0] for key in explorer.seen}  # type: ignore[index]
     assert met == set(Phase) - {Phase.NEW}
@@ -263,12 +242,10 @@ def test_abort_while_waiting_for_locks_includes_no_branches() -> None:
 # -- the tables ---------------------------------------------------------------------------------------------------
 
 ANY_EVENT: dict[type, Event] = {
-    Started: Started(frozenset({"a"})),
+    Started: Started(),
     NotBegun: NotBegun("its lock is not free"),
-    Connected: Connected("a"),
     BranchVoted: BranchVoted("a", Vote.yes()),
     Lost: Lost("a", "gone"),
-    ConnectDeadline: ConnectDeadline(),
     PrepareDeadline: PrepareDeadline(1),
     ProposalDecided: ProposalDecided(FORGOTTEN),
     ProposalNotKnown: ProposalNotKnown(),
@@ -278,9 +255,9 @@ ANY_EVENT: dict[type, Event] = {
 
 
 def in_phase(phase: Phase) -> Coordinator:
-    made = Coordinator(["a", "b"], wait_completed=True)
+    made = Coordinator(["a", "b"], awaited=BOTH)
     steps: list[Event] = [
-        Started(frozenset({"a", "b"})),
+        Started(),
         Lost("b", "gone"),
         ProposalDecided(stands(Verdict.ABORT, "a", "b")),
         ReplyDeadline(),
@@ -306,13 +283,13 @@ def test_unexpected_event_halts(phase: Phase, kind: type) -> None:
 
 
 def test_transition_table_drives_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(MOVES, (Phase.PREPARING, ConnectDeadline), Move.DOUBT)
-    assert [type(effect) for effect in in_phase(Phase.PREPARING).handle(ConnectDeadline())] == [ReplyInDoubt]
+    monkeypatch.setitem(MOVES, (Phase.PREPARING, PrepareDeadline), Move.DOUBT)
+    assert [type(effect) for effect in in_phase(Phase.PREPARING).handle(PrepareDeadline(1))] == [ReplyInDoubt]
 
 
 def test_transition_tables_cover_all_enum_values() -> None:
     assert set(MOVES.values()) == set(Move)
-    assert {Ballot.ABSENT, *BALLOTS.values()} == set(Ballot)
+    assert {Ballot.WAITING, *BALLOTS.values()} == set(Ballot)
     assert {meaning for _, meaning in REPLIES} == set(ProposalOutcome)
 
 
@@ -338,9 +315,9 @@ def test_commit_after_own_abort_proposal_reports_txid_used() -> None:
 # -- the rules, one by one ----------------------------------------------------------------------------------------
 
 
-def preparing(*branches: str, wait_completed: bool = False) -> Coordinator:
-    made = Coordinator(branches, wait_completed=wait_completed)
-    assert made.handle(Started(frozenset(branches))) == [SendPrepare(branch) for branch in branches]
+def preparing(*branches: str, awaited: tuple[Verdict, ...] = ()) -> Coordinator:
+    made = Coordinator(branches, awaited=awaited)
+    assert made.handle(Started()) == [SendPrepare(branch) for branch in branches]
     return made
 
 
@@ -398,28 +375,6 @@ def test_vote_timeout_aborts_and_names_late_branch() -> None:
     )
 
 
-def test_abort_omits_branch_that_never_connected() -> None:
-    coordinator = Coordinator(["a", "b"])
-    assert coordinator.handle(Started(frozenset({"a"}))) == [SendPrepare("a")]
-    made = proposal(coordinator.handle(ConnectDeadline()))
-    assert made == ProposeDecide(Verdict.ABORT, ("a",), not_connected_reason("b"), "b", AbortCause.NOT_CONNECTED)
-
-
-def test_prepare_is_sent_when_participant_connects() -> None:
-    coordinator = Coordinator(["a", "b"])
-    coordinator.handle(Started(frozenset({"a"})))
-    assert coordinator.handle(Connected("b")) == [SendPrepare("b")]
-    assert coordinator.handle(Connected("b")) == []
-    assert coordinator.handle(ConnectDeadline()) == []
-
-
-def test_no_prepare_is_sent_after_proposal() -> None:
-    coordinator = Coordinator(["a", "b"])
-    coordinator.handle(Started(frozenset({"a"})))
-    coordinator.handle(ConnectDeadline())
-    assert coordinator.handle(Connected("b")) == []
-
-
 def test_yes_vote_after_abort_proposal_is_ignored() -> None:
     coordinator = preparing("a")
     coordinator.handle(PrepareDeadline(100))
@@ -459,7 +414,7 @@ def test_unconfirmed_proposal_is_in_doubt_without_delivery() -> None:
 
 
 def test_wait_completed_replies_after_last_ack() -> None:
-    coordinator = preparing("a", "b", wait_completed=True)
+    coordinator = preparing("a", "b", awaited=BOTH)
     coordinator.handle(BranchVoted("a", Vote.yes()))
     coordinator.handle(BranchVoted("b", Vote.yes()))
     result = stands(Verdict.COMMIT, "a", "b")
@@ -470,12 +425,19 @@ def test_wait_completed_replies_after_last_ack() -> None:
 
 
 def test_wait_completed_returns_outcome_at_deadline() -> None:
-    coordinator = preparing("a", wait_completed=True)
+    coordinator = preparing("a", awaited=BOTH)
     coordinator.handle(BranchVoted("a", Vote.yes()))
     result = stands(Verdict.COMMIT, "a")
     coordinator.handle(ProposalDecided(result))
     assert coordinator.handle(ReplyDeadline()) == [Reply(result, ("a",))]
     assert coordinator.handle(BranchAcknowledged("a")) == []
+
+
+def test_abort_is_returned_at_once_if_only_commits_are_awaited() -> None:
+    coordinator = preparing("a", awaited=(Verdict.COMMIT,))
+    coordinator.handle(Lost("a", "gone"))
+    result = stands(Verdict.ABORT, "a")
+    assert coordinator.handle(ProposalDecided(result)) == [Reply(result), Deliver(Verdict.ABORT, ("a",))]
 
 
 @pytest.mark.parametrize("extra", [0, 1])

@@ -8,11 +8,8 @@ import pytest
 from raftcoord.core.protocols.results import NoSuchResult, check_references, resolve_references
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import (
-    Ballot,
     BranchAcknowledged,
     BranchVoted,
-    ConnectDeadline,
-    Connected,
     Deliver,
     Effect,
     Event,
@@ -45,7 +42,7 @@ def stands(verdict: Verdict, *branches: str) -> DecideResult:
 # -- transcripts --------------------------------------------------------------------------------------------------
 
 ALL_WELL = """
-here order stock payment        do order
+start                           do order
 order yes                       do stock
 stock yes                       do payment
 payment yes                     propose COMMIT: order stock payment
@@ -53,7 +50,7 @@ COMMIT order stock payment      reply COMMITTED, tell COMMIT: order stock paymen
 """
 
 THE_LAST_REFUSES = """
-here order stock payment        do order
+start                           do order
 order yes                       do stock
 stock yes                       do payment
 payment no                      propose ABORT: order stock
@@ -63,28 +60,15 @@ order done                      -
 """
 
 NO_ANSWER_MAY_BE_A_YES = """
-here order stock payment        do order
+start                           do order
 order yes                       do stock
 stock lost                      propose ABORT: order stock
 ABORT order stock               reply ABORTED, tell ABORT: stock
 stock done                      tell ABORT: order
 """
 
-NOTHING_IS_DONE_FOR_A_STEP_THAT_IS_NOT_THERE = """
-here order stock                -
-nobody else comes               propose ABORT: -
-ABORT                           reply ABORTED
-"""
-
-IT_WAITS_FOR_ALL_AND_THEN_BEGINS = """
-here order stock                -
-payment is here                 do order
-order is here                   -
-order yes                       do stock
-"""
-
 ONE_THAT_HAS_ONLY_READ_HAS_NOTHING_TO_TAKE_BACK = """
-here order stock payment        do order
+start                           do order
 order read-only                 do stock
 stock yes                       do payment
 payment no                      propose ABORT: stock
@@ -92,7 +76,7 @@ ABORT stock                     reply ABORTED, tell ABORT: stock
 """
 
 SOMEBODY_HAS_ABORTED_IT_MEANWHILE = """
-here order stock payment        do order
+start                           do order
 order yes                       do stock
 stock yes                       do payment
 payment yes                     propose COMMIT: order stock payment
@@ -101,7 +85,7 @@ payment done                    tell ABORT: stock
 """
 
 AT_THE_DEADLINE_THE_REST_IS_TOLD = """
-here order stock payment        do order
+start                           do order
 order yes                       do stock
 stock yes                       do payment
 too late                        propose ABORT: order stock payment
@@ -115,18 +99,14 @@ TRANSCRIPTS = {name.lower(): text for name, text in tuple(globals().items()) if 
 
 def event_of(text: str) -> Event:
     match text.split():
-        case ["here", *names]:
-            return Started(frozenset(names))
-        case ["nobody", "else", "comes"]:
-            return ConnectDeadline()
+        case ["start"]:
+            return Started()
         case ["too", "late"]:
             return PrepareDeadline(100)
         case ["the", "end"]:
             return ReplyDeadline()
         case [("COMMIT" | "ABORT") as verdict, *names]:
             return ProposalDecided(stands(Verdict[verdict], *names))
-        case [name, "is", "here"]:
-            return Connected(name)
         case [name, "done"]:
             return BranchAcknowledged(name)
         case [name, "lost"]:
@@ -156,7 +136,7 @@ def test_saga_returns_expected_actions_for_each_event_sequence(name: str) -> Non
     written = TRANSCRIPTS[name].strip().splitlines()
     told = [f"{line[:32]}{', '.join(map(shown, saga.handle(event_of(line[:32])))) or '-'}" for line in written]
     assert told == written
-    assert saga.done == (written[-1].endswith("-") or name.startswith(("all", "nothing", "no_", "one")))
+    assert saga.done == (written[-1].endswith("-") or name.startswith(("all", "no_", "one")))
 
 
 # -- every order of events ----------------------------------------------------------------------------------------
@@ -185,14 +165,11 @@ class Told:
         )
 
     def possible(self) -> Iterator[Event]:
-        for step in STEPS:
-            if self.saga.ballots[step] is Ballot.ABSENT:
-                yield Connected(step)
         for step in self.asked:
             if step not in self.answered:
                 yield from (BranchVoted(step, vote) for vote in (Vote.yes(), Vote.no("no"), Vote.read_only()))
                 yield Lost(step, "gone")
-        for deadline in (ConnectDeadline(), PrepareDeadline(1), *([ReplyDeadline()] if self.undone else ())):
+        for deadline in (PrepareDeadline(1), *([ReplyDeadline()] if self.undone else ())):
             if type(deadline) not in self.once:
                 yield deadline
         if self.proposal is not None and self.result is None and ProposalNotKnown not in self.once:
@@ -234,9 +211,6 @@ class Told:
                 assert self.proposal is None, "a step is begun after the decision was proposed"
                 assert step == STEPS[len(self.asked)], "a step out of turn"
                 assert set(self.asked) <= self.answered, "two steps at a time"
-                assert Ballot.ABSENT not in self.saga.ballots.values(), (
-                    "something is done while a participant is missing"
-                )
                 self.asked += (step,)
                 self.done |= {step}
             case ProposeDecide(verdict, branches):
@@ -258,7 +232,7 @@ class Told:
 def test_saga_commits_or_fully_compensates_in_any_order() -> None:
     seen: set[object] = set()
     ends = 0
-    todo = [Told().after(Started(frozenset(here))) for here in ((), STEPS[:1], STEPS[1:], STEPS)]
+    todo = [Told().after(Started())]
     while todo:
         world = todo.pop()
         if world.key() in seen:

@@ -1,0 +1,326 @@
+"""A node repeats a prepare instead of aborting, and a client sends its txid to another node."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+import pytest
+
+from raftcoord import AbortCause, AsyncClient, TxId, Unavailable, VoteKind, limits
+from raftcoord._internal.enclosures import Enclosure, enclose, separately
+from raftcoord.node.participants.failover import STEP_TRIES_MAX, UNKNOWN_VOTES_MAX
+from raftcoord.node.participants.waits import ABANDONED_S
+from raftcoord.rpc.codes import RpcError
+from raftcoord.types import Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import NO, SILENCE, YES, Bank, Caller, Clock, Served, serving
+from tests.support.until import async_until
+
+FAILED = RpcError("internal", "KeyError")
+BUSY = [int(VoteKind.NO), "too many requests", "unavailable", None]
+CONFLICT = [int(VoteKind.NO), "a conflict", "serialization", None]
+
+both_methods = pytest.mark.parametrize("method", ["submit", "saga"])
+
+
+class Shop(NamedTuple):
+    """Two nodes, two participants, and a client that uses the first node."""
+
+    log: Log
+    first: Served
+    second: Served
+    orders: Bank
+    payment: Bank
+    client: AsyncClient
+
+    def order(self, method: str, **options: Any) -> asyncio.Task[Any]:
+        return asyncio.create_task(getattr(self.client, method)({"orders": 1, "payment": 2}, **options))
+
+    def list_keys(self) -> list[TxId]:
+        """Return the txid of each call of the payment."""
+        return [txid for method, txid in self.payment.heard if method == "prepare"]
+
+    async def kill_first(self) -> None:
+        self.log.lead(self.second.consensus)
+        await self.first.node._close()
+
+    async def restart_payment(self, after_s: float) -> None:
+        self.payment.leave()
+        self.payment.silent.clear()
+        await asyncio.sleep(after_s)
+        self.payment.instance = f"{len(self.payment.heard):016x}"
+        await self.payment.join(self.first, self.second)
+
+
+@asynccontextmanager
+async def open_shop(**script: Any) -> AsyncIterator[Shop]:
+    """``script`` is that of the payment."""
+    clock = Clock()
+    clock.ms = TxId.new().ms + 20_000
+    async with serving(log := Log("n1", "n2"), clock=clock) as nodes, asyncio.timeout(120):
+        addresses = [f"127.0.0.1:{each.node.client_port}" for each in nodes]
+        payment = Bank("payment", **script)
+        payment.identity = "ab" * 16
+        async with AsyncClient.from_addresses(addresses, prefer="any") as client:
+            await client.status(TxId.new())
+            client._requests.nodes.in_use = client._requests.nodes.links[0]
+            yield Shop(log, *nodes, await Bank("orders").join(*nodes), await payment.join(*nodes), client)
+
+
+def in_turn(*answers: Any) -> Callable[[TxId], Any]:
+    """Return a script that gives these answers, and then repeats the last."""
+    left = list(answers)
+    return lambda txid: left.pop(0) if len(left) > 1 else left[0]
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+# -- a step that fails --------------------------------------------------------------------------------------------
+
+
+async def test_step_is_tried_again_under_its_txid_and_why_shows_each_try() -> None:
+    async with open_shop(prepare=in_turn(FAILED, BUSY, CONFLICT, FAILED, YES)) as shop:
+        outcome = await shop.order("saga", key="order 1")
+        assert outcome.committed
+        assert shop.list_keys() == [outcome.txid] * STEP_TRIES_MAX
+        why = await shop.client.admin.why(outcome.txid)
+        assert [each.text for each in why.timeline if each.branch == "payment" and each.kind == "voted"] == [
+            "payment gives no vote: KeyError; it was asked again (try 2)",
+            "payment votes no: too many requests; it was asked again (try 3)",
+            "payment votes no: a conflict; it was asked again (try 4)",
+            "payment gives no vote: KeyError; it was asked again (try 5)",
+            "payment votes yes",
+        ]
+
+
+@pytest.mark.parametrize(("attempts", "keys"), [(None, 1), (2, 2)])
+async def test_saga_with_failing_step_makes_one_attempt_by_default(attempts: int | None, keys: int) -> None:
+    async with open_shop(prepare=FAILED) as shop:
+        for calls in (1, 2):
+            with pytest.raises(Unavailable, match="limit of attempts"):
+                await shop.order("saga", key="order 1", attempts=attempts)
+            assert len(set(shop.list_keys())) == calls * keys
+            assert len(shop.list_keys()) == calls * keys * STEP_TRIES_MAX
+
+
+@pytest.mark.parametrize(("method", "vote"), [("submit", FAILED), ("submit", BUSY), ("saga", NO)])
+async def test_refusal_and_failure_of_submit_abort_at_once(method: str, vote: Any) -> None:
+    async with open_shop(prepare=vote) as shop:
+        began = now()
+        assert not await shop.order(method)
+        assert len(shop.list_keys()) == 1
+        assert now() - began < 0.1
+
+
+async def test_tries_of_step_span_the_restart_of_its_store() -> None:
+    async with open_shop(prepare=BUSY) as shop:
+        await shop.payment.ask("report", "payment", 2 * shop.payment.instance, "the store is down")
+        running = shop.order("saga")
+        await asyncio.sleep(8)
+        shop.payment.script["prepare"] = YES
+        assert await running
+
+
+@pytest.mark.parametrize("in_batch", [False, True])
+async def test_saga_has_twenty_seconds_and_is_not_begun_again(in_batch: bool) -> None:
+    async with open_shop(prepare=SILENCE) as shop:
+        began = now()
+        if in_batch:
+            items = [[{"orders": 1}, {"payment": 2}]] * 2
+            outcomes = [each async for each in shop.client.submit_many(items)]
+        else:
+            outcomes = [await shop.order("saga") for _ in range(2)]
+        assert shop.list_keys() == [each.txid for each in outcomes]
+        assert 2 * 19 <= now() - began <= 2 * 20
+
+
+@pytest.mark.parametrize(("is_remote", "attempts", "keys"), [(True, None, 1), (True, 3, 3), (False, None, 5)])
+async def test_submit_gives_remote_step_one_txid_by_default(is_remote: bool, attempts: int | None, keys: int) -> None:
+    async with open_shop(prepare=FAILED) as shop:
+        if is_remote:
+            shop.first.node.sessions.remote_steps.add("payment")
+        for calls in (1, 2):
+            with pytest.raises(Unavailable, match="Repeat the call"):
+                await shop.order("submit", key="order 1", attempts=attempts)
+            assert len(set(shop.list_keys())) == calls * keys
+
+
+# -- a participant that restarts ----------------------------------------------------------------------------------
+
+
+@both_methods
+async def test_prepare_waits_for_participant_that_restarts(method: str) -> None:
+    async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
+        running = shop.order(method)
+        await async_until(lambda: shop.payment.silent)
+        await shop.restart_payment(3)
+        outcome = await running
+        assert outcome.committed
+        assert shop.list_keys() == [outcome.txid] * 2
+
+
+@both_methods
+async def test_nothing_is_reserved_before_all_participants_are_connected(method: str) -> None:
+    async with open_shop() as shop:
+        restart = asyncio.create_task(shop.restart_payment(3))
+        await asyncio.sleep(0.1)
+        running = shop.order(method)
+        await asyncio.sleep(2.5)
+        assert not shop.orders.heard
+        await restart
+        assert await running
+
+
+async def test_later_step_waits_for_its_participant() -> None:
+    async with open_shop() as shop:
+        shop.orders.script["prepare"] = SILENCE
+        running = shop.order("saga")
+        await async_until(lambda: shop.orders.silent)
+        asyncio.get_running_loop().call_later(0.1, shop.orders.speak, YES)
+        await shop.restart_payment(15)
+        assert await running
+
+
+async def test_new_transactions_fail_fast_in_long_outage() -> None:
+    async with open_shop() as shop:
+        shop.payment.leave()
+        await asyncio.sleep(limits.RESTART_WAIT_MS / 1000)
+        began = now()
+        assert (await shop.order("saga")).cause is AbortCause.NOT_CONNECTED
+        assert now() - began < 1.5
+
+
+async def test_payload_that_keeps_crashing_its_participant_is_given_up() -> None:
+    async with open_shop(prepare=SILENCE) as shop:
+        running = shop.order("saga")
+        for _ in range(UNKNOWN_VOTES_MAX):
+            await async_until(lambda: shop.payment.silent)
+            await shop.restart_payment(1)
+        assert (await running).cause is AbortCause.CONNECTION_LOST
+        assert len(shop.list_keys()) == UNKNOWN_VOTES_MAX
+
+
+@pytest.mark.parametrize("keeps_it", ["nothing", "duplicate", "isolation"])
+async def test_wait_ends_soon_after_caller_disconnects(keeps_it: str) -> None:
+    """An isolated node loses its caller and its participants, while another node may continue the saga."""
+    async with open_shop(prepare=SILENCE) as shop:
+        caller = await Caller.of(shop.first)
+        request = (txid := TxId.new(), {"orders": 1, "payment": 2}, 90_000, "decided")
+        caller.begin("saga", *request).cancel()
+        await async_until(lambda: shop.payment.silent)
+        caller.conn.close("the caller has died")
+        shop.payment.leave()
+        if keeps_it == "isolation":
+            shop.log.lead(None)
+        duplicate = await Caller.of(shop.first)
+        for _ in range(0 if keeps_it == "nothing" else 10):
+            await asyncio.sleep(1)
+            if keeps_it == "duplicate":
+                await duplicate.refused("saga", *request)
+        shop.log.lead(shop.first.consensus)
+        await asyncio.sleep(ABANDONED_S - 0.5)
+        assert shop.first.decision(txid) is None
+        await asyncio.sleep(1.5)
+        assert shop.orders.told(txid) == []  # it waits for the undo of the payment
+        decision = shop.first.decision(txid)
+        assert decision is not None
+        assert decision.verdict is Verdict.ABORT
+
+
+# -- a node that dies ---------------------------------------------------------------------------------------------
+
+
+@both_methods
+@pytest.mark.parametrize("key", [None, "order 1"])
+async def test_death_of_node_aborts_nothing(method: str, key: str | None) -> None:
+    async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
+        running = shop.order(method, key=key)
+        await async_until(lambda: shop.payment.silent)
+        await shop.kill_first()
+        outcome = await running
+        assert (outcome.committed, outcome.outstanding) == (True, ())
+        assert shop.list_keys() == [outcome.txid] * 2
+
+
+async def test_resent_request_has_the_first_payloads() -> None:
+    async with open_shop(prepare=SILENCE) as shop:
+        payload = {"cents": 950}
+        running = asyncio.create_task(shop.client.submit({"payment": payload}))
+        await async_until(lambda: shop.payment.silent)
+        payload["cents"] = 1
+        await shop.kill_first()
+        await async_until(lambda: shop.second.node.transactions.running)
+        (resent,) = shop.second.node.transactions.running.values()
+        assert resent._request.payloads == {"payment": {"cents": 950}}
+        running.cancel()
+
+
+async def test_duplicate_continues_saga_whose_caller_and_node_have_died() -> None:
+    async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
+        first = shop.order("saga", key="order 1")
+        await async_until(lambda: shop.payment.silent)
+        first.cancel()
+        duplicate = shop.order("saga", key="order 1")
+        await asyncio.sleep(5)
+        assert len(shop.list_keys()) == 1
+        await shop.kill_first()
+        outcome = await duplicate
+        assert shop.list_keys() == [outcome.txid] * 2
+
+
+async def test_submit_with_locks_is_not_sent_again() -> None:
+    async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
+        running = shop.order("submit", locks=["job"])
+        await async_until(lambda: shop.payment.silent)
+        await shop.kill_first()
+        assert not await running
+        assert len(shop.list_keys()) == 1
+
+
+async def test_one_node_delivers_the_abort_that_a_repeat_waits_for() -> None:
+    async with open_shop(prepare=FAILED, abort=SILENCE) as shop:
+        with pytest.raises(Unavailable, match="has not confirmed an abort"):
+            await shop.order("submit", key="order 1")
+        assert shop.payment.told(shop.list_keys()[0]) == ["abort"]
+
+
+# -- the default wait ---------------------------------------------------------------------------------------------
+
+
+@both_methods
+async def test_commit_is_returned_when_it_is_applied(method: str) -> None:
+    async with open_shop(commit=SILENCE) as shop:
+        running = shop.order(method)
+        assert not (await asyncio.wait([running], timeout=0.5))[0]
+        shop.payment.speak(True)
+        assert (await running).outstanding == ()
+
+
+@both_methods
+async def test_commit_is_returned_a_second_after_the_decision(method: str) -> None:
+    async with open_shop(commit=SILENCE) as shop:
+        for _ in ("first call", "repeat"):
+            began = now()
+            outcome = await shop.order(method, key="order 1")
+            assert (outcome.committed, outcome.outstanding) == (True, ("payment",))
+            assert 1 <= now() - began < 1.2
+
+
+@pytest.mark.parametrize("where", ["decided", "batch", "participant", "previous release"])
+async def test_commit_is_returned_at_the_decision(where: str) -> None:
+    async with open_shop(commit=SILENCE) as shop:
+        await shop.client.status(TxId.new())
+        began = now()
+        if where == "batch":
+            (outcome,) = [each async for each in shop.client.submit_many([{"orders": 1, "payment": 2}])]
+        elif where == "participant":
+            with enclose(Enclosure()), separately():
+                outcome = await shop.order("submit")
+        else:
+            shop.client._requests.nodes.in_use.knows_applied = where == "decided"
+            outcome = await shop.order("submit", wait="decided" if where == "decided" else None)
+        assert (outcome.committed, outcome.outstanding) == (True, ("orders", "payment"))
+        assert now() - began < 0.1
