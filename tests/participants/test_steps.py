@@ -173,15 +173,20 @@ def test_database_step_is_atomic_despite_kill_9(kind: str, tmp_path: Path) -> No
     raise AssertionError("it was killed every time")
 
 
+class ConfirmedSeats(BoughtSeats):
+    def confirm(self, txid: TxId, payload: Any, result: Any) -> None:
+        self.service.call("UPDATE sold SET seat = ? WHERE key = ?", result["ticket"], str(txid))
+
+
 @pytest.mark.slow("a process is killed at each point")
 def test_remote_step_is_atomic_despite_kill_9(tmp_path: Path) -> None:
     for moments in range(1, 100):
         directory = tmp_path / str(moments)
         directory.mkdir()
-        said, was_killed = killed_after(partial(saga_steps.seats, directory), ({"seat": "A1"}, {"seat": "A2"}), moments)
-        step = saga_steps.seats(directory)
+        said, was_killed = killed_after(partial(ConfirmedSeats, directory), ({"seat": "A1"}, {"seat": "A2"}), moments)
+        step = ConfirmedSeats(directory)
         settled(step, said)
-        assert step.service.seats() == (["A1"] if "yes-done" in said else []), (moments, said)
+        assert step.service.seats() == (["T-A1"] if "yes-done" in said else []), (moments, said)
         step.close()
         if not was_killed:
             assert moments > 20, "it was never killed"
@@ -390,7 +395,8 @@ def test_abort_undoes_concurrently_started_step(is_begun: bool, tmp_path: Path) 
         each.close()
 
 
-def test_step_is_undone_if_its_repeat_is_refused(tmp_path: Path) -> None:
+@every_kind
+def test_step_is_undone_if_its_repeat_is_refused(kind: str, tmp_path: Path) -> None:
     """The first call may have taken effect, whatever the second one reports."""
 
     class Refused(BoughtSeats):
@@ -406,6 +412,14 @@ def test_step_is_undone_if_its_repeat_is_refused(tmp_path: Path) -> None:
     assert first.service.seats() == []
     first.close()
     second.close()
+
+
+@every_kind
+def test_decline_is_stored_for_repeats(kind: str, tmp_path: Path) -> None:
+    step, txid = saga_steps.seats(tmp_path), TxId.new()
+    step.service.sell(TxId.new(), "A1")
+    assert [step.prepare(txid, {"seat": "A1"}) for _ in range(2)] == [Vote.no("seat A1 is sold")] * 2
+    step.close()
 
 
 def test_voting_no_keeps_step_completed_by_another_instance(tmp_path: Path) -> None:

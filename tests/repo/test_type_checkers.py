@@ -41,6 +41,7 @@ class Booking(DatabaseStep):
 
 class Flight(RemoteStep):
     def do(self, key: raftcoord.TxId, guest: str) -> int: return 1
+    def confirm(self, key: raftcoord.TxId, guest: str, ticket: int) -> None: pass
     def undo(self, key: raftcoord.TxId, guest: str, ticket: int | None) -> None: pass
 
 class Unfinished(DatabaseParticipant):

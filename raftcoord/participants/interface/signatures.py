@@ -7,6 +7,7 @@ from types import MethodType
 from typing import Any, Final
 
 from raftcoord._internal.concurrency.user_code import check_signature, get_signature
+from raftcoord.errors import LocalProtocolError
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -50,6 +51,22 @@ def result_arguments(function: Callable[..., Any], result: Any, *, always: bool)
         if each.kind is not each.VAR_KEYWORD and (each.default is None or each.default is each.empty):
             return ([], {each.name: result}) if each.kind is each.KEYWORD_ONLY else ([result], {})
     return [], {}
+
+
+def is_second_phase(function: object, first_phase: Callable[..., Any]) -> bool:
+    """Return whether ``function`` declares the parameters ``(txid, payload, result)``.
+
+    The last two can have any name. The first can also have the name that it has in ``first_phase``.
+    """
+    if not callable(function):
+        return False
+    more, keywords = result_arguments(function, "result", always=True)
+    try:
+        check_parameters(function, ["txid", "payload", *more], list(keywords))
+    except LocalProtocolError:
+        return False
+    first_names = ["txid", *(each.name for each in _parameters(first_phase)[:1])]
+    return bool(more or keywords) and _parameters(function)[0].name in first_names
 
 
 @lru_cache

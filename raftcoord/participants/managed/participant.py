@@ -125,6 +125,8 @@ class _CurrentCall(threading.local):
     deadline_ms: int | None = None
     begun: TxId | None = None
     """The txid of a RemoteStep's prepare, if no earlier request had recorded its branch."""
+    needs_confirm = False
+    """Whether a RemoteStep's commit has skipped ``confirm``, because it has found no prepared branch."""
 
 
 class ManagedParticipant(SeveralClusters):

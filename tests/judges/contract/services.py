@@ -260,7 +260,7 @@ class InDatabase(Seller):
 class Remote(Seller):
     """A RemoteStep. Its service may have sold the order even if ``do`` raises an exception."""
 
-    is_typed = is_step = True
+    is_typed = True
 
     def __init__(self, name: str, path: Path) -> None:
         super().__init__(name)
@@ -273,6 +273,9 @@ class Remote(Seller):
                 if order.behavior != "refuse":
                     seller.states[order.key] = "sold"
                 return await seller.reserve(order.key, order.behavior, order)
+
+            async def confirm(self, txid: TxId, order: Order, returned: Any) -> None:
+                await seller.finish("confirm", order.key, order, returned)
 
             async def undo(self, txid: TxId, order: Order, returned: Any) -> None:  # type: ignore[override]
                 await seller.finish("cancel", order.key, order, returned)

@@ -125,7 +125,7 @@ def test_node_receives_no_secret_from_participant(
         if payload != "accept":
             raise errors[payload]
 
-    def second(self: Any, _: Any, payload: Any) -> None:
+    def second(self: Any, _: Any, payload: Any, result: Any) -> None:
         if payload == "accept" and undo_errors:
             raise undo_errors.pop()
 

@@ -291,7 +291,9 @@ def test_no_vote_has_cause_and_code(base: Any, tmp_path: Path) -> None:
     with closing(make(base, tmp_path, [], reserve=first, do=first)) as shop:
         for cause in AbortCause.VOTED_NO, AbortCause.UNAVAILABLE:
             expected = Vote.no("card declined, try again later", "declined", cause=cause)
-            assert shop.prepare(TxId.new(), cause.value) == expected
+            ((_, reply),) = shop.run([Prepare(TxId.new(), cause.value, NEVER_MS)])
+            stays_prepared = base is RemoteStep and cause.retryable
+            assert (reply.vote if stays_prepared else reply) == expected
         assert shop.run([Prepare(TxId.new(), "x", 1)])[0][1].cause is AbortCause.NO_ANSWER
         txid = TxId.new()
         assert shop.run([Abort(txid), Prepare(txid, "x", NEVER_MS)])[1][1].cause is AbortCause.DECIDED_ELSEWHERE
@@ -357,10 +359,12 @@ def test_typed_values_and_async_methods_work_end_to_end(tmp_path: Path) -> None:
         assert client.saga({"shop": charges[1]})
         assert not client.saga({"scratch": None, "shop": {"amount": True}}, wait="completed")
         until(lambda: sorted(scratch.calls) == ["abort", "commit", "join"])
+        cluster.settle()
         scratch.commit = lambda: None  # type: ignore[assignment,method-assign,misc]
         with pytest.raises(LocalProtocolError, match="does not match its parameters"):
             cluster.serve(scratch, "other")
-    assert seen == [charges[0], charges[1], charges[1]]
+    authorized = [charges[0], charges[1], charges[1]]
+    assert sorted(seen, key=repr) == sorted([*authorized, *authorized, *[{"fee": Decimal("0.30")}] * 3], key=repr)
 
 
 @every_base
