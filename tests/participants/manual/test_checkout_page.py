@@ -89,10 +89,9 @@ def test_drills_hold(options: str) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.nightly
-def test_drills_find_a_cancel_that_does_nothing() -> None:
-    Path("services.py").write_text(
-        FILES["services.py"].replace("db.execute(put_back, [line.count, line.item])", "pass")
-    )
+@pytest.mark.parametrize("line", ["db.execute(put_back, [line.count, line.item])", "provider.capture(str(txid))"])
+def test_drills_find_a_function_that_does_nothing(line: str) -> None:
+    Path("services.py").write_text(FILES["services.py"].replace(line, "pass"))
     code, output = run(commands("drill"))
     assert code == 6, output
     assert output.count("BROKEN") >= 2
@@ -100,6 +99,7 @@ def test_drills_find_a_cancel_that_does_nothing() -> None:
 
 def test_services_run_on_postgresql(postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch) -> None:
     code = FILES["services.py"].replace("?", "%s").replace("INTEGER PRIMARY KEY", "SERIAL PRIMARY KEY")
+    load("provider", FILES["provider.py"], monkeypatch)
     services = load("services", code, monkeypatch).SERVICES
     place_order = load("checkout", FILES["checkout.py"], monkeypatch).place_order
     urls = {name: postgresql.create_database(new_database()) for name in services}
@@ -108,7 +108,7 @@ def test_services_run_on_postgresql(postgresql: DatabaseServer, monkeypatch: pyt
         for name, service in services.items():
             cluster.serve(service(name, urls[name]), name)
         assert place_order(client, "k1", "alice", "tea", 2).results["orders"] == {"number": 1}
-        assert place_order(client, "k2", "bob", "tea", 1).code == "no-funds"
+        assert place_order(client, "k2", "bob", "tea", 1).code == "card-declined"
         assert place_order(client, "k3", "alice", "tea", -1).code == "bad-count"
         assert place_order(client, "k4", "alice", "tea", 0.5).code == "invalid-payload"
         with pytest.raises(KeyReused):
@@ -116,4 +116,5 @@ def test_services_run_on_postgresql(postgresql: DatabaseServer, monkeypatch: pyt
         cluster.settle()
     assert rows(urls["inventory"], "SELECT free FROM items") == [(998,)]
     assert rows(urls["orders"], "SELECT number, state FROM orders") == [(1, "paid")]
-    assert rows(urls["wallet"], "SELECT cents FROM wallets ORDER BY customer") == [(499100,), (100,)]
+    charges = rows("sqlite:///provider.db", "SELECT state, cents FROM charges ORDER BY state")
+    assert charges == [("captured", 900), ("declined", 450)]

@@ -1,5 +1,6 @@
 """The saga guide's remote steps work with an asynchronous client, and with Django's models after a lost connection."""
 
+import json
 import runpy
 import subprocess
 import sys
@@ -8,6 +9,7 @@ from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+import httpx
 import pytest
 
 from raftcoord.tools.database_servers import DatabaseServer
@@ -61,26 +63,39 @@ print(len(provider.charges), len(provider.refunds))
 def test_client_inside_the_method_serves_every_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "uvloop", None)  # it hides the failure of a shared client until there is load
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-    paths = []
+    requests = []
+    statuses = {"visa": 200, "declined": 402, "lost": 504}
 
     class Provider(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_POST(self) -> None:
-            self.rfile.read(int(self.headers["Content-Length"]))
-            paths.append(self.path)
-            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            requests.append((self.path, body["reference"], body.get("authorization")))
+            status = statuses[body.get("card", "visa")]
+            self.wfile.write(b'HTTP/1.1 %d X\r\nContent-Length: 12\r\n\r\n{"id": "a1"}' % status)
 
+    paid, declined, lost = (TxId.new() for _ in range(3))
     with ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         monkeypatch.setenv("PROVIDER_URL", f"http://127.0.0.1:{server.server_port}")
         names = runpy.run_path(str(ROOT / "docs" / "examples" / "remote_step.py"))
         with closing(names["Charge"]("charge", f"sqlite:///{tmp_path}/charge.db")) as step:
-            txids = [TxId.new() for _ in range(3)]
-            assert [step.prepare(txid, 950).kind for txid in txids] == [VoteKind.YES] * 3
-            step.abort(txids[-1])
+            assert step.prepare(paid, {"card": "visa", "cents": 950}).kind is VoteKind.YES
+            step.commit(paid)
+            assert step.prepare(declined, {"card": "declined", "cents": 950}).code == "card-declined"
+            step.abort(declined)
+            with pytest.raises(httpx.HTTPStatusError):
+                step.prepare(lost, {"card": "lost", "cents": 950})
+            step.abort(lost)
         server.shutdown()
-    assert paths == ["/charges"] * 3 + ["/refunds"]
+    assert requests == [
+        ("/authorizations", str(paid), None),
+        ("/captures", str(paid), "a1"),
+        ("/authorizations", str(declined), None),
+        ("/authorizations", str(lost), None),
+        ("/voids", str(lost), None),
+    ]
 
 
 @pytest.mark.slow("it starts Django")
