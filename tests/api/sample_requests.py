@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raftcoord import TxId
+from raftcoord import TxId, result
 from raftcoord.types import State, Verdict
 
 TXID = TxId.new()
@@ -13,7 +13,7 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     ),
     "submit": ((TXID, {"a": (1, 2)}, 5000, "completed"), [bytes(TXID), {"a": [1, 2]}, 5000, "completed"]),
     "saga": (
-        (TXID, [{"a": 1}, {"b": {"$result": "a.number"}}], 5000, "decided"),
+        (TXID, [{"a": 1}, {"b": result("a.number")}], 5000, "decided"),
         [bytes(TXID), {"a": 1, "b": {"$result": "a.number"}}, 5000, "decided"],
     ),
     "bind_key": (("a1" * 16, 5000), ["a1" * 16, 5000]),

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from raftcoord import limits
-from raftcoord.api.payloads import build_step_payload, substitute_fencing_token, validate_payloads, validate_result
+from raftcoord.api.payloads import build_step_payload, validate_payloads, validate_result
 from raftcoord.errors import LocalProtocolError
 
 
@@ -94,10 +94,6 @@ ID = UUID(int=7)
 def test_application_types_become_plain_values(value: Any, sent: Any) -> None:
     assert validate_payloads({"a": value}) == {"a": sent}
     assert validate_result(value, "a") == sent
-
-
-def test_fencing_token_is_inserted_in_dataclass() -> None:
-    assert substitute_fencing_token(Parcel(Size.LARGE, {"$lock": "token"}), 7) == {"size": "L", "more": 7}
 
 
 def test_cyclic_instance_is_rejected() -> None:

@@ -128,12 +128,22 @@ def test_txid_option_is_rejected_with_many(tmp_path: Path, node: ScriptedNode) -
 
 def test_batch_accepts_sagas(tmp_path: Path, node: ScriptedNode) -> None:
     node.answers["saga"] = aborted("sold out", "bank-b")
-    steps = '{"steps": [{"bank-a": "pay"}, {"bank-b": {"$result": "bank-a.id"}}]}'
+    steps = '{"steps": [{"bank-a": "pay"}, {"bank-b": null}], "references": {"/bank-b": "bank-a.id"}}'
     result = submit(tmp_path, node, PAY, steps)
     assert result.exit_code == 3
     assert "line 2: ABORTED" in result.stdout
     wrong = submit(tmp_path, node, PAY, '{"steps": 7}')
-    assert (wrong.exit_code, "pay.jsonl:2: a saga must have the single key 'steps'" in wrong.output) == (2, True)
+    assert (wrong.exit_code, "pay.jsonl:2: a saga must have the key 'steps'" in wrong.output) == (2, True)
+
+
+def test_line_with_data_that_looks_like_a_reference_is_refused_alone(tmp_path: Path, node: ScriptedNode) -> None:
+    sent = []
+    node.answers["saga"] = lambda method, params: sent.append(params[1]) or committed()
+    declared = '{"steps": [{"bank-a": "pay"}, {"bank-b": {}}], "references": {"/bank-b/of": "bank-a.id"}}'
+    result = submit(tmp_path, node, '{"steps": [{"bank-a": "pay"}, {"bank-b": {"$result": "bank-a.id"}}]}', declared)
+    assert result.exit_code == 2
+    assert re.search('line 1: refused: .* put "references"', result.stdout)
+    assert sent == [{"bank-a": "pay", "bank-b": {"of": {"$result": "bank-a.id"}}}]
 
 
 def test_progress_bar_appears_only_on_terminal(tmp_path: Path, node: ScriptedNode) -> None:

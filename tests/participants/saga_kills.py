@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import raftcoord
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
@@ -71,7 +72,7 @@ MAKE: Final[dict[str, Callable[[Path], Any]]] = {
 def steps_of(txid: TxId) -> dict[str, Any]:
     """Return the steps of a saga. They depend only on its txid, so that the test can compute them again."""
     cents = int(txid.hex()[-4:], 16)
-    order = {"$result": "orders.number"}
+    order = raftcoord.result("orders.number")
     return {
         "orders": {"name": txid.hex()[12:], "amount": cents},
         "seats": {"seat": "A1" if cents % 7 == 0 else txid.hex()},

@@ -1,6 +1,7 @@
-"""References in the payloads of a saga to the results of earlier steps.
+"""References in payloads, to the results of a saga's earlier steps and to a transaction's fencing token.
 
-If the step ``orders`` has returned {"number": 17}:
+On the wire and in digests, a reference is an object with a marker as its only key. Callers cannot write that form,
+because their customers' data could have it too (api/payloads.py). If the step ``orders`` has returned {"number": 17}:
 
     {"order": {"$result": "orders.number"}}    becomes    {"order": 17}
 
@@ -13,9 +14,13 @@ from typing import Any, Final
 
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
+from raftcoord.values.plain import Reference
 
 RESULT: Final = "$result"
 """The key that marks a single-key object as a result reference."""
+LOCK: Final = "$lock"
+"""The key that marks a reference to the fencing token."""
+TOKEN: Final = "token"
 
 _EXCERPT_MAX: Final = 80
 
@@ -27,6 +32,32 @@ class NoSuchResult(Exception):
     """An earlier step has not returned the value that a later step needs."""
 
 
+def result(path: str) -> Any:
+    """Return a reference to an earlier result, for the payload of a saga's step. The participant receives the value.
+
+    The reference must be a whole value, at any depth of the payload. It cannot be part of a string or a calculation.
+    In a pydantic model, its field must accept it, as ``Any`` does.
+
+    Args:
+        path: The name of an earlier step, followed by the keys or list positions in its result, separated by dots.
+
+    Example:
+        client.saga({"trips": {"guest": "alice"}, "flights": {"trip": raftcoord.result("trips.number")}})
+    """
+    return Reference(RESULT, path)
+
+
+def fencing_token() -> Any:
+    """Return a reference to the fencing token, for a payload of a transaction with ``locks``.
+
+    The participant receives the token, which is an integer. The rules of ``result`` apply.
+
+    Example:
+        client.submit({"stock": {"item": "tea", "token": raftcoord.fencing_token()}}, locks=["stock"])
+    """
+    return Reference(LOCK, TOKEN)
+
+
 def check_references(steps: Mapping[str, Payload]) -> None:
     """Raise LocalProtocolError unless every reference names an earlier step. ``steps`` is in execution order."""
     earlier: list[str] = []
@@ -35,8 +66,8 @@ def check_references(steps: Mapping[str, Payload]) -> None:
             if not isinstance(reference, str) or reference.partition(".")[0] not in earlier:
                 there = f"name one of {', '.join(earlier)}" if earlier else "the first step has none before it"
                 raise LocalProtocolError(
-                    f"the payload for {step!r} has {{{RESULT!r}: {str(reference)[:_EXCERPT_MAX]!r}}}, which is not a "
-                    f"result of an earlier step: {there}"
+                    f"the payload for {step!r} refers to {str(reference)[:_EXCERPT_MAX]!r}, which is not a result of "
+                    f"an earlier step: {there}"
                 )
         earlier.append(step)
 
@@ -75,6 +106,12 @@ def _iter_references(payload: Payload) -> Iterator[Any]:
                 yield from _iter_references(value)
 
 
+def is_position(key: str, value: Payload) -> bool:
+    """Return whether ``value`` is a list that has an item at the position ``key``."""
+    is_number = key.isascii() and key.isdigit() and len(key) <= _DIGITS_MAX
+    return is_number and isinstance(value, list) and int(key) < len(value)
+
+
 def _look_up_result(reference: str, results: Mapping[str, Payload]) -> Payload:
     step, *way = reference.split(".")
     found = results.get(step)
@@ -82,7 +119,7 @@ def _look_up_result(reference: str, results: Mapping[str, Payload]) -> Payload:
         match found:
             case dict() if key in found:
                 found = found[key]
-            case list() if key.isascii() and key.isdigit() and len(key) <= _DIGITS_MAX and int(key) < len(found):
+            case list() if is_position(key, found):
                 found = found[int(key)]
             case _:
                 wanted, missing = reference[:_EXCERPT_MAX], key[:_EXCERPT_MAX]

@@ -24,7 +24,17 @@ from tests.judges.releases.manual import databases, django_sites, participants, 
 from tests.judges.releases.manual.project import Manual, Project, UpgradeStep
 from tests.judges.releases.sources import ROOT, unpack
 
-UPGRADE_STEPS: tuple[UpgradeStep, ...] = ()
+_WRITE_RESULT = 'write `raftcoord.result("trips.number")`'
+UPGRADE_STEPS: tuple[UpgradeStep, ...] = (
+    UpgradeStep(_WRITE_RESULT, "saga", "from raftcoord import Client\n", "from raftcoord import Client, result\n"),
+    UpgradeStep(_WRITE_RESULT, "saga", '"trip": {"$result": "trips.number"}', '"trip": result("trips.number")'),
+    UpgradeStep(
+        _WRITE_RESULT,
+        "checkout",
+        '"cents": {"$result": "inventory.total"}',
+        '"cents": raftcoord.result("inventory.total")',
+    ),
+)
 """The exceptions. Each quotes a step from the changelog's first section, and applies it to a page's programs.
 
 For example: ``UpgradeStep("Call it on `client.admin`", "locks", "client.held_locks(", "client.admin.held_locks(")``.

@@ -630,6 +630,6 @@ async def test_saga_steps_must_be_a_list() -> None:
     async with served_over_http() as world:
         refused = await world.post("saga", txid=str(new_txid()), steps={"a": 1, "b": 2})
         assert (refused.status_code, "an object has no order" in refused.json()["message"]) == (400, True)
-        steps = [{"a": 1}, {"b": {"$result": "a.x"}}]
+        steps = [{"a": 1}, {"b": 2}]
         done = await world.post("saga", txid=str(new_txid()), steps=steps, timeout_ms=200)
         assert (done.json()["state"], done.json()["branch"]) == ("ABORTED", "a")

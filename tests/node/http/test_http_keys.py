@@ -14,9 +14,10 @@ import httpx
 import pytest
 from starlette.types import ASGIApp
 
-from raftcoord import AsyncClient, TxId, Verdict, limits, txid_for
+from raftcoord import AsyncClient, TxId, Verdict, limits, result, txid_for
 from raftcoord._internal.env import Env
 from raftcoord.api.messages.roster import NodeAddress
+from raftcoord.api.payloads import compute_digest
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -31,7 +32,7 @@ from raftcoord.rpc.codes import OVERLOADED, RpcError
 from raftcoord.types import NodeName
 from tests.node.http.http_port import served_over_http
 from tests.node.local_consensus import CLUSTER, Log
-from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Clock, Served, new_txid, serving
+from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Caller, Clock, Served, new_txid, serving
 from tests.support.memory_store import fields
 from tests.support.until import async_until
 
@@ -101,6 +102,28 @@ async def test_duplicates_and_python_share_a_retry_that_follows_the_release(oper
         async with AsyncClient([address], env=Env(Clock(), random.Random(1)), learn_members=False) as client:
             assert (await getattr(client, operation)(BOOKING, **KEY)).txid == txid
         assert len(list_prepares(shop.seats)) == 2
+
+
+async def test_key_that_a_client_sent_with_the_wire_form_is_the_same_request_with_references() -> None:
+    async with open_shop() as shop:
+        shop.seats.script["prepare"] = [*YES, {"price": 60}]
+        on_wire = {"seats": "A1", "bank": {"cents": {"$result": "seats.price"}, "who": "Zoë"}}
+        refused = await shop.post("saga", steps=[{name: payload} for name, payload in on_wire.items()])
+        assert summarize(refused) == (400, "bad_request")
+        assert '"references": {"/bank/FIELD"' in refused.json()["message"]
+        assert shop.seats.heard == []
+
+        txid = txid_for(**KEY)
+        caller = await Caller.of(shop.served)
+        await caller.begin("saga", txid, on_wire, 5000, "decided", compute_digest(list(on_wire.items())))
+        steps = [{"seats": "A1"}, {"bank": {"who": "Zoë"}}]
+        repeat = await shop.post("saga", steps=steps, references={"/bank/cents": "seats.price"})
+        assert summarize(repeat) == (200, "COMMITTED")
+        assert summarize(await shop.post("saga", steps=steps, references={"/bank/cents": "seats"}))[1] == "key_reused"
+        address = NodeAddress("127.0.0.1", shop.served.node.client_port)
+        async with AsyncClient([address], env=Env(Clock(), random.Random(1)), learn_members=False) as client:
+            assert await client.saga({"seats": "A1", "bank": {"who": "Zoë", "cents": result("seats.price")}}, **KEY)
+        assert list_prepares(shop.bank) == [txid]
 
 
 async def test_result_that_json_lacks_is_sent_as_text() -> None:

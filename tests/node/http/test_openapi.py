@@ -125,6 +125,12 @@ async def test_outcomes_and_errors_of_submits_match(operation: str, name: str) -
         assert await caller.get_error(operation, **new_id(), **work(yes=1)) == (410, "forgotten")
 
 
+async def test_references_are_described() -> None:
+    async with described_node() as (_, caller):
+        given = {"steps": [{"yes": 1}, {"no": {}}], "references": {"/no/of": "yes.id"}}
+        assert (await caller.get_result("saga", txid=str(new_txid()), **given))["cause"] == "voted-no"
+
+
 async def test_results_of_queries_match() -> None:
     async with described_node() as (world, caller):
         txid = new_txid()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import Client, ConfigError, testing
+from raftcoord import Client, ConfigError, result, testing
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.testing.one_node import OneNodeCluster
 from tests.participants.manual.transfers import query
@@ -114,7 +114,7 @@ def test_booking_number_is_found_by_order_after_submit(caller: Client, url: str)
 
 
 def test_saga_passes_result_and_confirms(caller: Client, url: str, bank_url: str) -> None:
-    assert caller.saga({"seats": ORDER, "bank": [{"$result": "seats.price"}]}, wait="completed")
+    assert caller.saga({"seats": ORDER, "bank": [result("seats.price")]}, wait="completed")
     assert query(url, "SELECT state FROM seats") == ["held"]
     assert query(bank_url, "SELECT cents FROM entries") == [300]
 

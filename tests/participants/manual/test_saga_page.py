@@ -57,7 +57,7 @@ def test_saga_example_commits_and_compensates(
         with Client.from_config(cluster.config) as client:
             steps: Any = {
                 "trips": {"guest": "alice"},
-                "flights": {"flight": "LH400", "trip": {"$result": "trips.number"}},
+                "flights": {"flight": "LH400", "trip": raftcoord.result("trips.number")},
             }
             assert not client.saga(steps, wait="completed").committed
         assert trips() == [(1, "alice")]
