@@ -17,6 +17,8 @@ from tests.node.local_consensus import Log
 from tests.node.world import NO, SILENCE, YES, Bank, Caller, Clock, Served, serving
 from tests.support.until import async_until
 
+VIRTUAL_TIMEOUT_S = 120
+
 FAILED = RpcError("internal", "KeyError")
 BUSY = [int(VoteKind.NO), "too many requests", "unavailable", None]
 CONFLICT = [int(VoteKind.NO), "a conflict", "serialization", None]
@@ -58,7 +60,7 @@ async def open_shop(**script: Any) -> AsyncIterator[Shop]:
     """``script`` is that of the payment."""
     clock = Clock()
     clock.ms = TxId.new().ms + 20_000
-    async with serving(log := Log("n1", "n2"), clock=clock) as nodes, asyncio.timeout(120):
+    async with serving(log := Log("n1", "n2"), clock=clock) as nodes:
         addresses = [f"127.0.0.1:{each.node.client_port}" for each in nodes]
         payment = Bank("payment", **script)
         payment.identity = "ab" * 16

@@ -17,6 +17,7 @@ from raftcoord.tools.sim.checks.models import LocksModel, ModelDecision, Version
 from raftcoord.tools.sim.checks.synced_disks import DurabilityChecker, Violation
 from raftcoord.tools.sim.world.events import BranchAnswered, OutcomeMade
 from raftcoord.types import Payload, State, TxId, Verdict, Vote, VoteKind
+from raftcoord.values.plain import Reference
 
 
 class BranchChecker(DurabilityChecker):
@@ -398,7 +399,7 @@ def _payloads_match(given: Payload, asked: Payload, token: int) -> bool:
 
     Wherever ``given`` has the placeholder for a fencing token, ``asked`` must have the value ``token``.
     """
-    if given == {"$lock": "token"}:
+    if isinstance(given, Reference):
         return bool(asked == token > 0)
     if isinstance(given, dict):
         alike = isinstance(asked, dict) and given.keys() == asked.keys()

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from raftcoord.api.key_txids import compute_key_digest
 from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.core.protocols.results import fencing_token
 from raftcoord.core.tables.version import DIGESTS_VERSION
 from raftcoord.errors import (
     AbortCause,
@@ -104,7 +105,7 @@ class BookingWorkload(Workload):
         if not self.sagas and rng.random() < 0.4:
             options.update(locks=[trip])
             for each in rng.sample(participants, rng.randrange(3)):
-                payloads[each]["token"] = {"$lock": "token"}
+                payloads[each]["token"] = fencing_token()
         self._orders[name] = Order(name, kind, payloads, options, has_competitor or is_too_large)
         return self._orders[name]
 

@@ -71,7 +71,10 @@ class HttpBookingWorkload(BookingWorkload):
             steps = [{name: payload} for name, payload in order.payloads.items()]
             exchange = _Exchange("saga", {**parameters, "steps": steps})
         else:
-            exchange = _Exchange("submit", {**parameters, "payloads": order.payloads})
+            fenced = [name for name, payload in order.payloads.items() if "token" in payload]
+            payloads = {**order.payloads, **{name: {**order.payloads[name], "token": None} for name in fenced}}
+            references = {f"/{name}/token": "fencing_token" for name in fenced}
+            exchange = _Exchange("submit", {**parameters, "payloads": payloads, "references": references})
         await self._post(rng.choice(self._world.nodes), exchange)
         return self._read_outcome(exchange.status, json.loads(exchange.body))
 

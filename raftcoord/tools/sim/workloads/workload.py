@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.deadlines import GRACE_S
+from raftcoord.core.protocols.results import fencing_token
 from raftcoord.errors import InDoubt, LocalProtocolError, Overloaded, RaftcoordError, Unavailable
 from raftcoord.participants.interface import Participant
 from raftcoord.tools.history.operations import CallKind, RecordedCall
@@ -183,7 +184,7 @@ class Workload:
 
     def _add_fences(self, payloads: Mapping[str, Payload], locks: Sequence[str]) -> dict[str, Payload]:
         """Return the payloads with a fence operation for each lock, using a placeholder for the token."""
-        fences = [{"op": "fence", "key": lock, "token": {"$lock": "token"}} for lock in locks]
+        fences = [{"op": "fence", "key": lock, "token": fencing_token()} for lock in locks]
         banks = self._invariants.locking
         return {name: [*fences, *payload] if name in banks else payload for name, payload in payloads.items()}
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from raftcoord import fencing_token
 from raftcoord.consensus.engine import MEMBERS, NO_OP
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.members import encode, make_initial_members
@@ -66,7 +67,7 @@ def test_commit_with_wrong_payload_is_a_violation() -> None:
 @pytest.mark.parametrize("token", [7, 6, 0, {"$lock": "token"}])
 def test_participant_must_receive_fencing_token(token: object) -> None:
     branches, found = prepared([{"op": "fence", "key": "a", "token": token}])
-    branches.on_submitted("c1", NEW, {"bank": [{"op": "fence", "key": "a", "token": {"$lock": "token"}}]})
+    branches.on_submitted("c1", NEW, {"bank": [{"op": "fence", "key": "a", "token": fencing_token()}]})
     assert [violation.invariant for violation in found] == ([] if token == 7 else ["one outcome"])
 
 
