@@ -8,17 +8,19 @@ from typing import Any
 
 import pytest
 
+from raftcoord import AbortCause, ParticipantUnavailable, testing
 from raftcoord._internal.env import Env
 from raftcoord.config import Address
 from raftcoord.node.participants.sessions import Sessions, VoteUnknown
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.interface.clusters import split_by_cluster
+from raftcoord.participants.steps import VoteNo
 from raftcoord.participants.worker import Worker
 from raftcoord.types import TxId, Vote
 from tests.node.world import serving_one
 from tests.participants import saga_steps
 from tests.participants.test_repeated_steps import DECLINED, SEAT, Scripted, decline
-from tests.support.until import async_until
+from tests.support.until import async_until, until
 
 REAL_TIME = True
 
@@ -59,3 +61,14 @@ async def test_node_recognizes_remote_step(make: Any, calls_service: bool, clust
     with closing(make(tmp_path)) as whole:
         async with connect(split_by_cluster(whole, clusters)[0]) as sessions:
             assert ("step" in sessions.remote_steps) is calls_service
+
+
+def test_temporary_refusal_of_call_leaves_transaction_usable(tmp_path: Path) -> None:
+    step = Scripted(tmp_path, VoteNo("too many requests", "busy", cause=AbortCause.UNAVAILABLE))
+    with testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(step, "seats")
+        with client.transaction(timeout=1) as tx, pytest.raises(ParticipantUnavailable) as raised:
+            tx.call("seats", SEAT)
+        assert raised.value.code == "busy"
+        until(lambda: not step.prepared())
+        assert step.service.seats() == []

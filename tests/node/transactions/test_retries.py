@@ -64,6 +64,7 @@ async def open_shop(**script: Any) -> AsyncIterator[Shop]:
         addresses = [f"127.0.0.1:{each.node.client_port}" for each in nodes]
         payment = Bank("payment", **script)
         payment.identity = "ab" * 16
+        payment.instance = "cd" * 8
         async with AsyncClient.from_addresses(addresses, prefer="any") as client:
             await client.status(TxId.new())
             client._requests.nodes.in_use = client._requests.nodes.links[0]
