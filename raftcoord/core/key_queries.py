@@ -60,21 +60,21 @@ def bind_key(
     given_ms: int | None,
     read_time: Callable[[], ClusterTime],
     clocks: ClockBounds,
-) -> Query[int | None]:
+) -> Query[BindResult]:
     """Return the key's time. If it has none, bind it to ``given_ms``, or else to the present.
 
-    The result is None if the key stays without a binding: the cluster's version is too low, ``given_ms`` is forgotten
+    The time is None if the key stays without a binding: the cluster's version is too low, ``given_ms`` is forgotten
     or lost, or no time is given during a key gap.
     """
     if applied.ledger.version < KEYS_VERSION:
         yield from read_barrier(_UNCONFIRMED_MESSAGE)
         if applied.ledger.version < KEYS_VERSION:
-            return None
+            return BindResult((None,))
     keys = applied.ledger[KeyTimes]
     known_ms = keys.get_time_ms(digest)
     # An outdated binding is harmless, because its attempts give their old outcome. A refusal needs the current one.
     if known_ms is not None and given_ms in (None, known_ms) and keys.accepts(known_ms):
-        return known_ms
+        return BindResult((known_ms,))
 
     time = (yield from _await_clocks(read_time)) if given_ms is None else read_time()
     created_ms = time.reached_ms if given_ms is None else given_ms
@@ -96,7 +96,7 @@ def bind_key(
     (bound_ms,) = result.times_ms
     if bound_ms is None and given_ms is None and applied.ledger[KeyTimes].gap is None:
         raise Unavailable(_NO_TIME_MESSAGE)
-    return bound_ms
+    return result
 
 
 def rebind_keys(

@@ -97,6 +97,25 @@ def test_decline_keeps_undo_of_overlapping_call_that_failed(tmp_path: Path) -> N
         assert step.service.seats() == []
 
 
+def test_decline_keeps_undo_of_overlapping_call_that_failed_after_the_abort(tmp_path: Path) -> None:
+    class Second(Scripted):
+        def do(self, txid: TxId, payload: Any) -> Any:
+            with closing(Scripted(tmp_path)) as third:
+                third.abort(txid)
+            raise TimeoutError  # the call may have taken effect after that undo
+
+    class First(Scripted):
+        def do(self, txid: TxId, payload: Any) -> Any:
+            with closing(Second(tmp_path)) as second:
+                send(second, txid)
+            raise decline()
+
+    with closing(First(tmp_path)) as step:
+        send(step, txid := TxId.new())
+        step.abort(txid)
+        assert step.undone == [txid]
+
+
 def test_repeat_calls_nothing_if_branch_ends_before_its_call(step: Scripted, tmp_path: Path) -> None:
     class Overtaken(Scripted):
         def _find_branch(self, txid: TxId) -> Any:

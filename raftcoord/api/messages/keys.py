@@ -84,7 +84,7 @@ class BoundKey(NamedTuple):
         is_supported: Whether the cluster's version has bindings.
         gap: The event after which bindings may be missing, or None.
         txid: For ``find_key``, the latest attempt that is decided, or else the first attempt, in hex.
-        is_new: For ``bind_key``, whether the node had no binding when the request arrived.
+        is_new: For ``bind_key``, whether this request has bound the key.
     """
 
     created_ms: int | None

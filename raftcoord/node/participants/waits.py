@@ -71,11 +71,11 @@ class ParticipantWaits:
         has_leader = self._has_leader()
         is_abandoned = has_leader and self._is_caller_gone()
         self._abandoned_at = min(self._abandoned_at, now) if is_abandoned else math.inf
-        if now >= self._until or not self._is_awaited():
+        if now >= min(self._until, self._abandoned_at + ABANDONED_S) or not self._is_awaited():
             callback(None)
         elif not has_leader:
             self.wait(name, callback, pause_s=_CHECK_INTERVAL_S, may_return=may_return)
-        elif session is not None or now >= self._abandoned_at + ABANDONED_S or not may_return():
+        elif session is not None or not may_return():
             callback(session)
         else:
             check = partial(self._check, name, callback, may_return)

@@ -9,9 +9,11 @@ import pytest
 
 from raftcoord import AbortCause, AsyncClient, TxId, Unavailable, VoteKind, limits
 from raftcoord._internal.enclosures import Enclosure, enclose, separately
+from raftcoord.api.messages.voters import UNCERTAIN_AGE, VOTE_AGES
 from raftcoord.node.participants.failover import STEP_TRIES_MAX, UNKNOWN_VOTES_MAX
 from raftcoord.node.participants.waits import ABANDONED_S
 from raftcoord.rpc.codes import RpcError
+from raftcoord.rpc.connection import Connection
 from raftcoord.types import Verdict
 from tests.node.local_consensus import Log
 from tests.node.world import NO, SILENCE, YES, Bank, Caller, Clock, Served, serving
@@ -46,6 +48,15 @@ class Shop(NamedTuple):
     async def kill_first(self) -> None:
         self.log.lead(self.second.consensus)
         await self.first.node._close()
+
+    def isolate_first(self) -> None:
+        first = self.first.consensus
+        first.is_isolated = first.held = first.behind = True
+        self.log.lead(self.second.consensus)
+
+    async def add_payment_instance(self, other: Bank) -> Bank:
+        other.identity = self.payment.identity
+        return await other.join(self.first, self.second)
 
     async def restart_payment(self, after_s: float) -> None:
         self.payment.leave()
@@ -151,6 +162,31 @@ async def test_submit_gives_remote_step_one_txid_by_default(is_remote: bool, att
             assert len(set(shop.list_keys())) == calls * keys
 
 
+async def test_broken_lock_gives_remote_step_no_second_txid() -> None:
+    async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
+        shop.first.node.sessions.remote_steps.add("payment")
+        running = shop.order("submit", key="order 1", locks=["job"])
+        await async_until(lambda: shop.payment.silent)
+        await shop.client.admin.break_lock("job", "ann", "stuck")
+        with pytest.raises(Unavailable, match="would call the service of 'payment' again"):
+            await running
+        assert len(shop.list_keys()) == 1
+
+
+async def test_repeat_at_lagging_node_makes_an_attempt() -> None:
+    async with open_shop(prepare=FAILED) as shop:
+        shop.second.consensus.behind = True
+        with pytest.raises(Unavailable):
+            await shop.order("saga", key="order 1")
+        shop.payment.script["prepare"] = YES
+        shop.client._requests.nodes.in_use = shop.client._requests.nodes.links[1]
+        running = shop.order("saga", key="order 1")
+        await asyncio.sleep(0.3)
+        shop.second.consensus.behind = False
+        shop.second.consensus.catch_up()
+        assert await running
+
+
 # -- a participant that restarts ----------------------------------------------------------------------------------
 
 
@@ -233,6 +269,17 @@ async def test_wait_ends_soon_after_caller_disconnects(keeps_it: str) -> None:
         assert decision.verdict is Verdict.ABORT
 
 
+async def test_tries_during_outage_end_after_caller_disconnects() -> None:
+    async with open_shop(prepare=BUSY) as shop:
+        await shop.payment.ask("report", "payment", 2 * shop.payment.instance, "the store is down")
+        caller = await Caller.of(shop.first)
+        caller.begin("saga", txid := TxId.new(), {"orders": 1, "payment": 2}, 20_000, "decided").cancel()
+        await async_until(shop.list_keys)
+        caller.conn.close("the caller has died")
+        await asyncio.sleep(5.5)
+        assert shop.first.decision(txid) is not None
+
+
 # -- a node that dies ---------------------------------------------------------------------------------------------
 
 
@@ -261,7 +308,68 @@ async def test_resent_request_has_the_first_payloads() -> None:
         running.cancel()
 
 
-async def test_duplicate_continues_saga_whose_caller_and_node_have_died() -> None:
+@both_methods
+async def test_second_node_sends_step_to_the_instance_that_runs_it(method: str) -> None:
+    class Running(Bank):
+        def _find_age_ms(self, txid: TxId) -> int:
+            return UNCERTAIN_AGE
+
+    async with open_shop() as shop:
+        shop.payment.conns[0].close("the first node must choose the other instance")
+        busy = await shop.add_payment_instance(Running("payment", prepare=in_turn(SILENCE, YES)))
+        shop.second.node.sessions.remote_steps.add("payment")
+        running = shop.order(method)
+        await async_until(lambda: busy.silent)
+        await shop.kill_first()
+        assert await running
+        assert shop.list_keys() == []
+
+
+async def test_frozen_instance_does_not_abort_submit_to_remote_step() -> None:
+    class Frozen(Bank):
+        def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
+            assert method == VOTE_AGES
+
+    async with open_shop() as shop:
+        await shop.add_payment_instance(Frozen("payment"))
+        shop.first.node.sessions.remote_steps.add("payment")
+        assert await shop.order("submit", timeout=1, wait="decided")
+
+
+async def test_call_does_not_return_to_isolated_node() -> None:
+    async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
+        running = shop.order("saga")
+        await async_until(lambda: shop.payment.silent)
+        shop.second.node.transactions._running_max = 0
+        shop.isolate_first()
+        await asyncio.sleep(1.5)
+        shop.second.node.transactions._running_max = 100
+        assert await running
+
+
+async def test_request_that_kills_each_node_is_given_up() -> None:
+    clock = Clock()
+    clock.ms = TxId.new().ms + 20_000
+    async with serving(log := Log("n1", "n2", "n3", "n4", "n5"), clock=clock) as nodes:
+        alive = list(nodes)
+        kills = []
+
+        def kill(txid: TxId) -> Any:
+            node = next(each for each in alive if txid in each.node.transactions.running)
+            alive.remove(node)
+            log.lead(alive[0].consensus)
+            kills.append(asyncio.create_task(node.node._close()))
+            return SILENCE
+
+        await Bank("payment", prepare=kill).join(*nodes)
+        addresses = [f"127.0.0.1:{each.node.client_port}" for each in nodes]
+        async with AsyncClient.from_addresses(addresses, prefer="any") as client:
+            assert not await client.submit({"payment": 1})
+        assert len(kills) == 4
+
+
+@pytest.mark.parametrize("fault", ["death", "isolation"])
+async def test_duplicate_continues_saga_whose_caller_and_node_are_lost(fault: str) -> None:
     async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
         first = shop.order("saga", key="order 1")
         await async_until(lambda: shop.payment.silent)
@@ -269,7 +377,10 @@ async def test_duplicate_continues_saga_whose_caller_and_node_have_died() -> Non
         duplicate = shop.order("saga", key="order 1")
         await asyncio.sleep(5)
         assert len(shop.list_keys()) == 1
-        await shop.kill_first()
+        if fault == "death":
+            await shop.kill_first()
+        else:
+            shop.isolate_first()
         outcome = await duplicate
         assert shop.list_keys() == [outcome.txid] * 2
 
