@@ -28,7 +28,7 @@ own branches.
 """
 GROUPS = {
     "Submit, run and abort transactions": (
-        "decide submit saga bind_key hand_over call alive take_back finish ticket_key resolve"
+        "decide submit saga bind_key call alive take_back finish ticket_key resolve"
     ),
     "Take locks, and pause commits for a snapshot": "lock keep_lock unlock renew pause_commits",
     "Read outcomes, keys, nodes, locks and the audit log": (

@@ -5,8 +5,8 @@ decides, not the coordinator: a participant in doubt may have asked another node
 recorded ABORT. So there is one path: votes, one proposal, the recorded decision, reply and delivery. The caller gets
 exactly one reply. Branches receive nothing before a decision is recorded.
 
-- If a vote is late, or the connection is lost, the coordinator proposes ABORT. Silence proves nothing, because the
-  branch may be prepared; but as long as the ledger has no decision, it is always safe to propose ABORT.
+- If a vote is late, or the node has stopped repeating its request, the coordinator proposes ABORT. The branch may be
+  prepared; but as long as the ledger has no decision, it is always safe to propose ABORT.
 - A COMMIT names the branches that voted yes. A read-only branch keeps nothing, and its vote has released it.
 - An ABORT names all branches that may have prepared: those that voted yes, and those that were asked and have
   not answered.

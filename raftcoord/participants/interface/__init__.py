@@ -8,7 +8,7 @@ each call then has its own event loop. The methods are called as follows:
 
     identity()         once at each start, before anything else
     join(cluster)      once at each start, before the calls below
-    prepare            may be repeated after a yes, because the reply can be lost
+    prepare            may be repeated after a yes, and in a saga after an exception or a retryable no
     commit or abort    once the outcome is decided; repeated until it returns, and perhaps again days later
     prepared()         at the start and every 30 seconds, to find branches in doubt
 
@@ -24,7 +24,7 @@ Obligations
 5. ``abort`` of an unknown txid stores the txid as aborted (a tombstone), so that a ``prepare`` that arrives later is
    refused.
 6. ``prepare``, ``commit`` and ``abort`` must be idempotent, and a repeated yes vote must have the same result.
-   ``prepare`` votes no for a finished txid.
+   ``prepare`` votes no for a finished txid. An exception or a retryable no must not finish the txid.
 7. For an invalid payload, ``prepare`` votes no with a reason. It must not raise an exception or change anything.
 8. ``abort`` of a txid that is committed here raises ``AlreadyCommitted`` and changes nothing.
 9. ``join`` durably stores the first cluster id it receives, and raises ``WrongCluster`` for any other. Another cluster
