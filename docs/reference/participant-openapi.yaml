@@ -44,7 +44,7 @@ paths:
                     description: read-only - nothing was changed, and the service need not be told the outcome.
                   reason: {type: string, description: Required with "no"; the client is given it.}
                   code: {type: string, description: 'With "no", and optional. The reason for programs, such as sold-out.'}
-                  retryable: {type: boolean, description: 'With "no", and optional. true if the same request may succeed later.'}
+                  retryable: {type: boolean, description: 'With "no", and optional. true if the same request may succeed later. Do not record or cache such a vote, because the txid can be prepared again.'}
                   result: {description: With "yes", and optional. The later steps of a saga can be given it.}
                   checked: {$ref: "#/components/schemas/Checked"}
         "412": &missing

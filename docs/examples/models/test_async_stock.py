@@ -20,8 +20,8 @@ async def sell_twice(path):
     order = {"stock": {"item": "tea", "count": 2}}
     with testing.cluster() as cluster, cluster.client() as client:
         cluster.serve(lambda: Stock("stock", SqlAlchemyDatabase(sessions)), "stock")
-        assert client.submit(order, wait="completed")
-        assert not client.submit(order, wait="completed")
+        assert client.submit(order)
+        assert not client.submit(order)
     async with sessions() as session:
         tea = await session.get_one(Item, "tea")
     await engine.dispose()

@@ -16,8 +16,8 @@ def test_refused_order_keeps_no_stock(tmp_path):
     order = {"stock": {"item": "tea", "count": 2}}
     with testing.cluster() as cluster, cluster.client() as client:
         cluster.serve(lambda: Stock("stock", database), "stock")
-        assert client.submit(order, wait="completed")
-        assert not client.submit(order, wait="completed")
+        assert client.submit(order)
+        assert not client.submit(order)
     with app.app_context():
         tea = db.session.get_one(Item, "tea")
         assert (tea.free, tea.held) == (1, 0)

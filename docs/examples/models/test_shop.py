@@ -17,5 +17,5 @@ def shop_client(transactional_db):
 
 def test_order_takes_stock(shop_client):
     Item.objects.create(name="tea", free=3, held=0)
-    assert shop_client.submit({"stock": {"item": "tea", "count": 2}}, wait="completed")
+    assert shop_client.submit({"stock": {"item": "tea", "count": 2}})
     assert Item.objects.values_list("free", "held").get() == (1, 0)

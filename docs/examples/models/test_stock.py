@@ -17,8 +17,8 @@ def test_refused_order_keeps_no_stock(tmp_path):
     order = {"stock": {"item": "tea", "count": 2}}
     with testing.cluster() as cluster, cluster.client() as client:
         cluster.serve(lambda: Stock("stock", SqlAlchemyDatabase(sessions)), "stock")
-        assert client.submit(order, wait="completed")
-        assert not client.submit(order, wait="completed")
+        assert client.submit(order)
+        assert not client.submit(order)
     with sessions() as session:
         tea = session.get_one(Item, "tea")
         assert (tea.free, tea.held) == (1, 0)
