@@ -78,6 +78,7 @@ class _InDoubtBranch:
     query_count: int = 0
     open: bool = False
     runs: bool = False
+    is_listed: bool = False
     failed_at: float = math.inf
     last_error: str = ""
 
@@ -153,6 +154,11 @@ class InDoubtBranches:
             self._backlog_starts_until = now + _BACKLOG_START_S
         for txid in sorted(new):
             self.add(txid, resolve_at, now + _BACKLOG_WAIT_S_MAX if is_backlog else now)
+            self._doubts[txid].is_listed = True
+
+    def may_have_program(self, txid: TxId) -> bool:
+        """Return whether the branch was found in the store, so that its coordinator may be a program."""
+        return txid in self._doubts and self._doubts[txid].is_listed
 
     def _query_first_time(self, txid: TxId, now: float) -> None:
         branch = self._doubts[txid]
@@ -255,7 +261,8 @@ class InDoubtBranches:
         if branch.open:
             branch.open = False
             self._open -= 1
-        attempt = 0 if branch.is_searching_for_coordinator else branch.query_count
+        search_count = limits.MEMBERS_MAX if branch.coordinator is None else 0  # the backoff begins after the search
+        attempt = max(0, branch.query_count - search_count)
         longest_s = self._bounds.backoff_s_max if not branch.runs else RUNNING_BACKOFF_S_MAX
         delay_s = backoff(attempt, self._bounds.backoff_s_min, longest_s) * (0.5 + self._rng.random() / 2)
         branch.query_at = now + max(delay_s, delay_s_min)

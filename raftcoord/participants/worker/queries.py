@@ -16,7 +16,7 @@ from raftcoord.api.operations import (
     PostponedOutcome,
     ResolveBranchRequest,
 )
-from raftcoord.core.outcome_queries import FORGOTTEN_CODE
+from raftcoord.core.outcome_queries import FORGOTTEN_CODE, PROGRAM_CODE
 from raftcoord.core.participant import AWAITS_LATER_STEP, FAILING_OUTCOME_ADVICE
 from raftcoord.participants.interface import Abort, Commit, Reply
 from raftcoord.participants.interface.outages import DatabaseBusy
@@ -90,7 +90,8 @@ class OutcomeQueries:
             except UnreadableAnswer:
                 status = None
             if status is not None and status.state is State.UNDECIDED and not conn.closed:
-                note = self._doubts.on_coordinator_found if status.reason else self._doubts.record_not_running
+                is_running = status.reason and (status.code != PROGRAM_CODE or self._doubts.may_have_program(txid))
+                note = self._doubts.on_coordinator_found if is_running else self._doubts.record_not_running
                 note(txid, conn, loop_time())
             if error is not None and error.detail.get(AWAITS_LATER_STEP):  # `raftcoord status` then shows the reason
                 self._doubts.record_failure(txid, error.message, loop_time())

@@ -52,7 +52,18 @@ def test_backoff_is_capped_and_retries_continue(doubts: InDoubtBranches) -> None
         now = at
     assert pauses[0] < 1.0
     assert max(pauses) <= BOUNDS.backoff_s_max
-    assert min(pauses[10:]) >= BOUNDS.backoff_s_max / 2
+    assert min(pauses[limits.MEMBERS_MAX + 5 :]) >= BOUNDS.backoff_s_max / 2
+
+
+def test_backoff_starts_short_after_the_search_for_a_coordinator(doubts: InDoubtBranches) -> None:
+    """A saga's step receives no abort until the later steps are undone, so its first ``resolve`` usually fails."""
+    doubts.add(T[0], 0.0, 0.0)
+    now = 0.0
+    while not doubts.take_due_queries(now)[0].resolve:
+        doubts.retry(T[0], now)
+        now += BOUNDS.backoff_s_min
+    doubts.retry(T[0], now)
+    assert doubts.take_due_queries(now + 0.5)
 
 
 def test_finished_branches_are_not_queried(doubts: InDoubtBranches) -> None:
