@@ -3,7 +3,7 @@
 from typing import Any
 
 from raftcoord.api.messages.keys import BoundKey
-from raftcoord.client.transport.attempts import SubmitAttempts
+from raftcoord.client.transport.attempts import RetryOptions, SubmitAttempts
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.core.tables.uncached import UncachedTable
 from raftcoord.node.http.keyed import KeyedSubmit
@@ -16,10 +16,8 @@ async def _skip(*_: Any) -> None:
     pass
 
 
-async def _run_with_new_txids(
-    self: SubmitAttempts, key: str, created_ms: int | None, attempts: int, wait: str
-) -> Outcome:
-    return await self.run_without_key(attempts)
+async def _run_with_new_txids(self: SubmitAttempts, options: RetryOptions, wait: str) -> Outcome:
+    return await self.run_without_key(options.attempts)
 
 
 async def _report_nothing_outstanding(*_: Any) -> tuple[str, ...]:

@@ -63,8 +63,7 @@ _look = LeaseExpiry._check_leases
 
 
 def _skip_lock_wait(self: Any, locks: Any) -> None:
-    connected = (branch for branch in self._request.payloads if self._owner.sessions.pick(branch))
-    self.start(frozenset(connected))
+    self._start()
 
 
 def _is_lost_ignoring_clock(self: Any) -> bool:
@@ -96,7 +95,7 @@ AMONG_PROGRAMS: dict[str, Plant] = {
     "a lease counts from the answer to its renewal": replacing((AsyncLock, "renewed", _renew_from_response_time)),
     "a lease ends after half of its time": replacing((LeaseExpiry, "_check_leases", _expire_at_half_ttl)),
     "a transaction does not wait for its locks": replacing(
-        (running.RunningTransaction, "await_locks", _skip_lock_wait)
+        (running.RunningTransaction, "_take_locks", _skip_lock_wait)
     ),
 }
 

@@ -142,11 +142,7 @@ plant("deliver before it is decided", (RunningTransaction, "_propose", _deliver_
 
 
 def _treat_timeout_as_yes(self: Any, event: Any) -> Any:
-    if (
-        isinstance(event, PrepareDeadline)
-        and self.phase is Phase.PREPARING
-        and not self._first_branch_with(Ballot.ABSENT)
-    ):
+    if isinstance(event, PrepareDeadline) and self.phase is Phase.PREPARING:
         named = tuple(name for name, ballot in self.ballots.items() if ballot in (Ballot.ASKED, Ballot.YES))
         return self._propose(ProposeDecide(Verdict.COMMIT, named, "", ""))
     return _handle(self, event)

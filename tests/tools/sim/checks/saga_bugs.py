@@ -5,7 +5,7 @@ from typing import Any
 from raftcoord.core.participant import BranchState
 from raftcoord.core.protocols.results import resolve_references
 from raftcoord.core.protocols.saga import Saga
-from raftcoord.core.protocols.two_phase import Ballot, BallotEvent, SendPrepare
+from raftcoord.core.protocols.two_phase import Ballot
 from raftcoord.node.handlers.requests import RequestHandlers
 from raftcoord.node.transactions.delivery import _DeliveryQueue
 from raftcoord.node.transactions.running import RunningTransaction
@@ -14,10 +14,7 @@ from tests.consensus.injected_bugs import Plant, replacing
 
 
 def _prepare_all_steps(self: Any) -> Any:
-    waiting = [step for step, ballot in self.ballots.items() if ballot is Ballot.WAITING]
-    for step in waiting:
-        self._update_ballot(step, BallotEvent.CONNECTED)
-    return [SendPrepare(step) for step in waiting]
+    return [self._ask(step) for step, ballot in self.ballots.items() if ballot is Ballot.WAITING]
 
 
 def _continue_after_abort(self: Any, step: str) -> Any:
@@ -38,7 +35,7 @@ def _answer_at_once(self: Any, txid: Any, branch: str, status: Any) -> Any:
 
 
 PLANTS: dict[str, Plant] = {
-    "all steps are begun at once": replacing((Saga, "_prepare_next_step", _prepare_all_steps)),
+    "all steps are begun at once": replacing((Saga, "_request_votes", _prepare_all_steps)),
     "a saga goes on after its abort": replacing((RunningTransaction, "_build_step_payload", _continue_after_abort)),
     "a step is not taken back": replacing((SteppingBank, "abort", _abort_without_undo)),
     "a node delivers undos in any order": replacing((_DeliveryQueue, "_queue_in_order", _queue_at_once)),
