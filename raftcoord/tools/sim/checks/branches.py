@@ -3,6 +3,7 @@
 This layer of the invariant checker tracks votes, participant replies and decisions, but not Raft messages or terms.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -61,16 +62,23 @@ class BranchChecker(DurabilityChecker):
         self.on_decided: Callable[[TxId, ModelDecision], None] = lambda txid, decided: None
         self.on_command: Callable[[Command], None] = lambda command: None
         """Called with each committed command."""
+        self.on_prepare: Callable[[str, Prepare], None] = lambda name, request: None
+        self.on_vote: Callable[[str, TxId, Reply], None] = lambda name, txid, reply: None
+        """Called when a participant receives a prepare request, and when it replies with a vote or an error."""
         self.databases: frozenset[str] = frozenset()
         """Names of the database branches. ``is_carried_out(txid, name)`` reports whether such a branch committed."""
         self.is_carried_out: Callable[[TxId, str], bool] = lambda txid, name: False
         self._participants = frozenset(participants)
         self._asked: dict[TxId, set[str]] = {}
-        self._asked_by: dict[TxId, str] = {}
-        """The node that sent each submitted transaction's prepare requests.
+        self._asked_by: dict[TxId, dict[str, set[str]]] = {}
+        """The participants that each node has asked in its latest run of a submitted transaction.
 
         Participant calls are not tracked, because a program may retry them at another node.
         """
+        self.runs: Counter[TxId] = Counter()
+        """How often a node has started to coordinate each transaction."""
+        self._released: set[tuple[TxId, str]] = set()
+        """Branches that have voted no or read-only at least once."""
         self._votes: dict[tuple[TxId, str], VoteKind] = {}
         self._accepted_payloads: dict[tuple[TxId, str], list[Payload]] = {}
         """Payloads that received a yes or read-only vote, keyed by (txid, participant)."""
@@ -87,12 +95,20 @@ class BranchChecker(DurabilityChecker):
         """Check that an ABORT decision lists every participant that may have prepared.
 
         This includes participants whose votes never reached the coordinator.
+
+        If a client has sent the transaction again, each run answers only for the participants that it has asked, and a
+        no vote releases a branch even if the other run got a yes. A node cannot know more. This is safe because a
+        prepared branch asks for its outcome, which the checks "liveness" and "released" require. A saga's order does
+        not depend on it, because the ledger adds the steps of all runs ("in reverse").
         """
         txid = command.txid
         if txid not in self.submitted or txid in self.reused or is_presumed_abort(command.reason):
-            return  # decided by a caller, not by the only coordinator
+            return  # decided by a caller, not by a coordinator
         released = (VoteKind.NO, VoteKind.READ_ONLY)
         asked = {bank for bank in self._asked.get(txid, ()) if self._votes.get((txid, bank)) not in released}
+        if self.runs[txid] > 1:
+            own = self._asked_by.get(txid, {}).get(name, ())
+            asked = {bank for bank in asked if bank in own and (txid, bank) not in self._released}
         named_by_the_ledger = self.ledger_model[LocksModel].possibly_prepared(txid)
         left = asked - set(command.branches) - named_by_the_ledger
         self.require(
@@ -177,23 +193,35 @@ class BranchChecker(DurabilityChecker):
         for request in batch:
             if isinstance(request, Prepare):
                 self._asked.setdefault(request.txid, set()).add(name)
+                self.on_prepare(name, request)
                 if self.sagas:
                     self._check_saga_order(name, request.txid)
             elif self.sagas and isinstance(request, Abort):
                 self._check_undo_order(name, request.txid)
 
+    def record_run(self, node: str, txid: TxId) -> None:
+        """Record that ``node`` starts to coordinate ``txid``. After a restart, it has forgotten an earlier run."""
+        self.runs[txid] += 1
+        self._asked_by.get(txid, {}).get(node, set()).clear()
+
     def on_prepare_sent(self, node: str, txid: TxId, step: str, known: bool) -> None:
-        """Check that only one node coordinates the transaction, and that no saga step starts after the decision.
+        """Check that one node runs a transaction with locks, and that no saga step starts after the decision.
 
         ``step`` is the receiving participant. ``known`` is true if ``node`` has already applied a decision.
+
+        Without locks, a client that loses its node sends the txid to another, and both nodes may run it. This is safe
+        because a participant repeats its yes vote, and the first decision wins ("votes first", "one outcome"). With
+        locks it is not: a node that aborts completes the branches that it has not asked, which frees the locks.
         """
-        first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
-        self.require(
-            first == node or txid in self.reused,
-            "runs once",
-            f"{node} asks {step} to prepare what {first} has run: its client has sent it twice",
-            txid,
-        )
+        if txid in self.submitted:
+            asked_by = self._asked_by.setdefault(txid, {})
+            asked_by.setdefault(node, set()).add(step)
+            self.require(
+                len(asked_by) == 1 or txid in self.reused or not self.locks.get(txid),
+                "runs once",
+                f"{' and '.join(asked_by)} both run a transaction with locks: its client has sent it twice",
+                txid,
+            )
         if self.sagas and known:
             self.report_violation(
                 "in turn", f"{node} begins the step of {step} in a saga that it knows to be decided", txid
@@ -236,10 +264,14 @@ class BranchChecker(DurabilityChecker):
         willing: dict[TxId, Any] = {}
         for request, reply in replies:
             txid = request.txid
+            if isinstance(request, Prepare):
+                self.on_vote(name, txid, reply)
             match request, reply:
                 case Prepare(_, payload), Vote(kind):
                     if kind is not VoteKind.NO:
                         self._accepted_payloads.setdefault((txid, name), []).append(payload)
+                    if kind is not VoteKind.YES:
+                        self._released.add((txid, name))
                     if kind is VoteKind.YES:
                         willing[txid] = payload
                         self.require(

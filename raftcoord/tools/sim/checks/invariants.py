@@ -4,7 +4,7 @@
     nothing lost           a confirmed decision is committed; a synced write survives any crash
     votes first            COMMIT only after the durable yes vote of every participant
     runs once              no node runs a transaction that it already runs or knows as decided; no client
-                           submits one twice
+                           submits one with locks twice
     together               no participant commits a transaction that another one aborts
     nobody alone           an entry is committed when a majority has it on disk; branches end only as the ledger says
     one leader             one per term, and it has every committed entry
@@ -23,7 +23,7 @@
     real deadlock          programs that lock in one global order get no Deadlock (sim/failovers.py)
     keeps waiting          see waits.py
     progress               see workloads/progress_workload.py
-    of callers             see workloads/booking_workload.py
+    of callers             see workloads/booking_workload.py and charges.py
     of nodes               see node_checks.py
     snapshot = replay      a stored or copied ledger equals the replay of the log (``check_ledger_matches_log``)
 
@@ -149,6 +149,7 @@ class InvariantChecker(BranchChecker):
         ``known`` is true if the node is already running the transaction or has a decision for it. ``version`` is the
         cluster version that it has applied.
         """
+        self.record_run(name, txid)
         if self.sagas and version < SAGA_ORDER_VERSION:
             self.unordered.add(txid)
         self.require(

@@ -65,27 +65,12 @@ class Waits:
                 return True
         return False
 
-    def _list_reachable(self, name: str) -> list[str]:
-        world = self._world
-        return [
-            node
-            for node in world.nodes
-            if node != name and world.machines[node].is_running and world.network.is_open(name, node)
-        ]
-
-    def _find_majority(self) -> list[str]:
-        for name in self._world.nodes:
-            consensus, group = self._world.machines[name].consensus, [name, *self._list_reachable(name)]
-            if consensus is not None and consensus.is_leader and 2 * len(group) > len(self._world.nodes):
-                return group
-        return []
-
     def _check(self) -> None:
         world, now = self._world, self._world.loop.now
-        self._majority = self._find_majority()
+        self._majority = world.find_majority()
         for wait in self._open:
             process = wait.process
-            reached = self._list_reachable(process.name)
+            reached = world.list_reachable_nodes(process.name)
             usable = [node for node in reached if node in self._majority]
             can_finish = process.alive and not process.paused and 2 * len(usable) > len(world.nodes) and wait.is_due()
             if not can_finish or wait.situation != (self._majority, reached):

@@ -23,12 +23,12 @@ from raftcoord.consensus.pysyncobj.raft import Raft
 from raftcoord.consensus.pysyncobj.slow_peers import SlowPeers
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.node.participants.sessions import ParticipantSession
-from raftcoord.tools.sim import bookings, failovers, lasting, sagas
+from raftcoord.tools.sim import bookings, failovers, lasting, orders, sagas
 from raftcoord.tools.sim.checks.models import LocksModel
 from raftcoord.tools.sim.faults.fault import Fault
 from raftcoord.tools.sim.runs.simulation import Settings
 from tests.consensus.injected_bugs import Plant, replacing
-from tests.tools.sim.checks import booking_bugs, failover_bugs, lock_bugs, saga_bugs
+from tests.tools.sim.checks import booking_bugs, failover_bugs, lock_bugs, order_bugs, saga_bugs
 from tests.tools.sim.checks.bug_table import run
 from tests.tools.sim.checks.injected_bugs import PLANTS
 
@@ -42,6 +42,7 @@ BUSY = replace(SHORT, clients=6, gap_s=0.05)
 LOCKS = replace(SHORT, clients=1, locks=4)
 BLOCKS = replace(SHORT, clients=1, databases=1.0, duration_s=4.0)
 BOOKINGS = replace(bookings.settings, duration_s=2.5, gap_s=0.4)
+ORDERS = replace(orders.settings, duration_s=2.5, gap_s=0.3)
 NODES = ("n1", "n2", "n3")
 BANKS = ("bank-a", "bank-b", "bank-c")
 
@@ -181,6 +182,8 @@ BUGS: dict[str, InjectedBug] = {
     "applied": InjectedBug(booking_bugs.lost_node_ends_wait, often("kill", *NODES, every_s=0.8), BOOKINGS),
     "not declined": InjectedBug(booking_bugs.retry_precedes_release, often("kill", *NODES, every_s=0.8), BOOKINGS),
     "once per key": InjectedBug(booking_bugs.key_is_ignored, settings=BOOKINGS),
+    "not aborted": InjectedBug(order_bugs.prepare_is_not_repeated, settings=ORDERS),
+    "one key": InjectedBug(order_bugs.saga_has_several_attempts, settings=ORDERS),
 }
 """The bugs, keyed by the invariant that catches each."""
 

@@ -7,6 +7,7 @@ import pytest
 
 from raftcoord import fencing_token
 from raftcoord.consensus.engine import MEMBERS, NO_OP
+from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.members import encode, make_initial_members
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
@@ -17,7 +18,7 @@ from raftcoord.tools.sim.checks.branches import BranchChecker
 from raftcoord.tools.sim.checks.synced_disks import DurabilityChecker, Violation
 from raftcoord.tools.sim.checks.waits import Waits
 from raftcoord.tools.sim.workloads.lock_programs import LockPrograms, _HeldLock
-from raftcoord.types import NodeName, TxId, Vote
+from raftcoord.types import NodeName, TxId, Verdict, Vote
 
 OLD, NEW = (TxId.new(1_700_000_000_000 + at, bytes(10)) for at in (0, 1))
 PAYLOAD = [{"op": "add", "key": "a1", "amount": 1}]
@@ -71,15 +72,29 @@ def test_participant_must_receive_fencing_token(token: object) -> None:
     assert [violation.invariant for violation in found] == ([] if token == 7 else ["one outcome"])
 
 
-def test_duplicate_run_is_a_violation_unless_txid_reused() -> None:
+@pytest.mark.parametrize("locks", [frozenset(), frozenset({"a"})])
+def test_second_run_with_locks_is_a_violation_unless_txid_reused(locks: frozenset[str]) -> None:
     branches, found = prepared(PAYLOAD)
     branches.on_reuse(OLD)
     for txid in (OLD, NEW):
         branches.submitted[txid] = ("bank",)
+        branches.locks[txid] = locks
         branches.on_prepare_sent("n1", txid, "bank", known=False)
         assert not found
         branches.on_prepare_sent("n2", txid, "bank", known=False)
-    assert [(violation.invariant, violation.txid) for violation in found] == [("runs once", NEW)]
+    assert [(violation.invariant, violation.txid) for violation in found] == ([("runs once", NEW)] if locks else [])
+
+
+@pytest.mark.parametrize(("proposer", "expected"), [("n1", ["together"]), ("n2", [])])
+def test_abort_must_name_the_branches_that_its_own_run_has_asked(proposer: str, expected: list[str]) -> None:
+    branches, found = prepared(PAYLOAD)
+    branches.submitted[OLD] = ("bank",)
+    branches.record_run("n1", OLD)
+    branches.on_prepare_sent("n1", OLD, "bank", known=False)
+    branches.on_requests_received("bank", [Prepare(OLD, PAYLOAD, 0)])
+    branches.record_run("n2", OLD)
+    branches.check_abort_branches(proposer, Decide(OLD, Verdict.ABORT, (), "no vote in time", "", 0))
+    assert [violation.invariant for violation in found] == expected
 
 
 @pytest.mark.parametrize("stored", [True, False])
