@@ -53,11 +53,11 @@ SERVICE_STORIES: Final = "tests.judges.services"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
-    "--nodes 3": 0.10,
-    "--nodes 5": 0.10,
+    "--nodes 3": 0.08,
+    "--nodes 5": 0.08,
     "--settings raftcoord.tools.sim.sagas:settings": 0.06,
-    "--settings raftcoord.tools.sim.over_http:settings": 0.08,
-    "--settings raftcoord.tools.sim.snapshots:settings": 0.08,
+    "--settings raftcoord.tools.sim.over_http:settings": 0.06,
+    "--settings raftcoord.tools.sim.snapshots:settings": 0.06,
     "--settings raftcoord.tools.sim.blocks:settings": 0.05,
     "--settings raftcoord.tools.sim.joins:settings": 0.05,
     "--settings raftcoord.tools.sim.locks:settings": 0.09,
@@ -70,6 +70,9 @@ HUNTS: Final = {
     "--settings raftcoord.tools.sim.bookings:sagas": 0.03,
     "--settings raftcoord.tools.sim.bookings:failovers": 0.03,
     "--settings raftcoord.tools.sim.bookings:http": 0.03,
+    "--settings raftcoord.tools.sim.orders:settings": 0.04,
+    "--settings raftcoord.tools.sim.orders:submits": 0.02,
+    "--settings raftcoord.tools.sim.orders:failovers": 0.02,
 }
 """Options of `raftcoord sim run`, each with its share of the time."""
 
