@@ -80,7 +80,6 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     "unlock": (("a1" * 16, (1, 2)), ["a1" * 16, [1, 2]]),
     "renew": (("a1" * 16, 3, [1, 2]), ["a1" * 16, 3, [1, 2]]),
     "locks": ((7, "a"), [{"limit": 7, "name": "a"}]),
-    "hand_over": ((TXID,), [TXID]),
     "lock_token": (("a",), ["a"]),
     "break_lock": (("a", "ann", "she is away"), ["a", "ann", "she is away"]),
 }
