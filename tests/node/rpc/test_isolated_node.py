@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import AbortCause, AsyncClient, Client, Deadlock, TxId, Verdict, VoteKind
+from raftcoord import AbortCause, AsyncClient, Client, Deadlock, State, TxId, Verdict, VoteKind
 from raftcoord.api.operations import LOCK
 from raftcoord.api.payloads import compute_digest
 from raftcoord.core.tables.decisions import Decide
@@ -19,6 +19,7 @@ from tests.support.until import async_until
 
 LONG_S = 300
 """A timeout of which even a third would exceed the test's limit."""
+DECLINED = [int(VoteKind.NO), "declined", "voted-no", None]
 OTHER = Acquire("a" * 32, 1, "other", 60_000, ("job",), False, 1, 0)
 
 
@@ -61,6 +62,12 @@ async def connected(kind: Any = AsyncClient, **script: Any) -> AsyncIterator[Wor
             await world.start(client.close)
 
 
+def vote(participant: Bank, answer: Any) -> None:
+    """Answer the pending prepare requests, and repeat that vote for later ones."""
+    participant.script["prepare"] = answer
+    participant.speak(answer)
+
+
 @pytest.mark.parametrize(
     ("kind", "method", "is_own_txid"),
     [(Client, "submit", False), (AsyncClient, "submit", True), (Client, "saga", False)],
@@ -71,7 +78,7 @@ async def test_submit_commits_at_the_majority(kind: Any, method: str, is_own_txi
         running = world.start(getattr(world.client, method), {"bank": 1}, txid=txid, timeout=LONG_S)
         await async_until(lambda: world.bank.silent)
         world.first.consensus.held = True
-        world.bank.speak(YES)
+        vote(world.bank, YES)
         await async_until(lambda: world.first.proposed(Decide))
         world.isolate()
         outcome = await running
@@ -108,35 +115,68 @@ async def test_moved_submit_still_waits_for_completion() -> None:
 
 
 @pytest.mark.parametrize("stage", ["unconfirmed", "queued", "preparing"])
-async def test_submit_with_locks_runs_once(stage: str) -> None:
+@pytest.mark.parametrize("key", [None, "order 1"])
+async def test_submit_with_locks_runs_at_most_once_under_a_txid(stage: str, key: str | None) -> None:
+    """The majority aborts it, and only a key begins another attempt."""
     async with connected(prepare=SILENCE) as world:
-        world.first.consensus.held, txid = stage == "unconfirmed", TxId.new()
         world.log.append(OTHER if stage == "queued" else None)
-        running = world.start(world.client.submit, {"bank": 1}, txid=txid, locks=["job"], timeout=LONG_S)
+        if stage == "unconfirmed":
+            propose = world.first.consensus.propose
+
+            def hold_lock_request(command: Any, *args: Any) -> None:
+                world.first.consensus.held |= isinstance(command, Acquire)
+                propose(command, *args)
+
+            world.first.consensus.propose = hold_lock_request  # type: ignore[method-assign]
+        running = world.start(world.client.submit, {"bank": 1}, key=key, locks=["job"], timeout=LONG_S)
         await asyncio.wait([running], timeout=1)
+        (request,) = world.first.proposed(Acquire)
+        txid = TxId.parse(request.lease)
         world.isolate()
         world.log.append(Release(OTHER.lease, (1,)))
-        assert not (await asyncio.wait([running], timeout=5))[0]
-        world.bank.speak(YES)
-        assert (await running).committed
+        world.bank.script["prepare"] = YES
+        outcome = await running
+        assert (outcome.committed, outcome.txid == txid) == (key is not None, key is None)
+
         world.isolate(False)
+        world.bank.speak(YES)
+        await async_until(lambda: not world.locks and not world.first.node.transactions.running)
+        assert (await world.client.status(txid)).state is State.ABORTED
+        assert world.bank.heard.count(("prepare", txid)) <= 1
+        assert "commit" not in world.bank.told(txid)
+        assert txid not in [TxId.parse(each.lease) for each in world.second.proposed(Acquire)]
+
+
+@pytest.mark.parametrize("late_vote", [YES, DECLINED], ids=["yes", "no"])
+async def test_aborted_submit_keeps_its_lock_until_the_participant_has_rolled_back(late_vote: Any) -> None:
+    async with connected(prepare=SILENCE, abort=SILENCE) as world:
+        running = world.start(world.client.submit, {"bank": 1}, locks=["job"], timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        prepare = world.bank.silent.pop()
+        world.isolate()
+        assert not await running
+        await asyncio.sleep(2)
+        assert world.locks.holders("job")
+        world.isolate(False)
+        world.bank.reply(*prepare, late_vote)
+        await asyncio.sleep(2)
+        assert world.locks.holders("job")
+        world.bank.script["abort"] = True
+        world.bank.speak(True)
         await async_until(lambda: not world.locks)
-        assert (await world.client.submit({"bank": 1}, txid=txid)).committed
-        assert world.bank.heard.count(("prepare", txid)) == 1
 
 
 async def test_moved_submit_waits_for_its_duplicate() -> None:
     async with connected(prepare=SILENCE) as world:
-        world.first.consensus.held, txid = True, TxId.new()
-        running = world.start(world.client.submit, {"bank": 1}, txid=txid, locks=["job"], timeout=LONG_S)
-        await async_until(lambda: world.first.proposed(Acquire))
+        running = world.start(world.client.submit, {"bank": 1}, txid=(txid := TxId.new()), timeout=LONG_S)
         caller = await Caller.of(world.second)
-        caller.begin("submit", txid, {"bank": 1}, 60_000, "decided", compute_digest({"bank": 1}), ["job"]).cancel()
-        await async_until(lambda: world.bank.silent)
+        caller.begin("submit", txid, {"bank": 1}, 60_000, "decided", compute_digest({"bank": 1})).cancel()
+        await world.bank.hears("prepare", txid, times=2)
         world.isolate()
-        await asyncio.wait([running], timeout=3)
+        assert not (await asyncio.wait([running], timeout=5))[0]
         world.bank.speak(YES)
         assert (await running).committed
+        assert world.bank.heard.count(("prepare", txid)) == 2
 
 
 async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() -> None:
@@ -145,66 +185,64 @@ async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() ->
         running = world.start(world.client.saga, {"bank": 1, "card": 2}, wait="completed", timeout=LONG_S)
         await async_until(lambda: card.silent)
         world.isolate()
-        card.speak([int(VoteKind.NO), "declined", "voted-no", None])
+        vote(card, DECLINED)
         outcome = await running
         assert (outcome.cause, outcome.branch, outcome.reason) == (AbortCause.VOTED_NO, "card", "declined")
-        assert [method for method, _ in world.bank.heard][:2] == ["prepare", "abort"]
+        assert outcome.outstanding == ()
+        assert set(world.bank.told(outcome.txid)) == {"abort"}
 
 
-async def test_saga_that_cannot_record_its_next_step_aborts_at_the_majority() -> None:
+async def test_saga_that_cannot_record_its_next_step_continues_at_the_majority() -> None:
     async with connected(prepare=SILENCE) as world:
         card = await Bank("card").join(world.first, world.second)
         running = world.start(world.client.saga, {"bank": 1, "card": 2}, wait="completed", timeout=LONG_S)
         await async_until(lambda: world.bank.silent)
         world.isolate()
-        world.bank.speak(YES)
+        vote(world.bank, YES)
         outcome = await running
-        assert outcome.cause is AbortCause.UNAVAILABLE
-        assert "abort" in world.bank.told(outcome.txid)
-        assert ("prepare", outcome.txid) not in card.heard
+        assert outcome.committed
+        world.isolate(False)
+        await async_until(lambda: not world.first.node.transactions.running)
+        assert card.heard.count(("prepare", outcome.txid)) == 1
+        assert {*world.bank.told(outcome.txid), *card.told(outcome.txid)} == {"commit"}
 
 
-@pytest.mark.parametrize("obstacle", ["absent participant", "overload"])
-async def test_submit_that_cannot_move_commits_after_the_partition(obstacle: str) -> None:
-    async with connected() as world:
-        await Bank("near").join(world.first)
-        world.log.append(OTHER)
-        name = "near" if obstacle == "absent participant" else "bank"
-        running = world.start(world.client.submit, {name: 1}, locks=["job"], timeout=LONG_S)
-        await async_until(lambda: len(world.locks) == 2)
-        world.second.node.transactions._running_max = 0 if obstacle == "overload" else 100
+async def test_submit_that_the_majority_has_no_room_for_commits_after_the_partition() -> None:
+    async with connected(prepare=SILENCE) as world:
+        running = world.start(world.client.submit, {"bank": 1}, timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        world.second.node.transactions._running_max = 0
         world.isolate()
-        world.log.append(Release(OTHER.lease, (1,)))
+        vote(world.bank, YES)
         assert not (await asyncio.wait([running], timeout=10))[0]
         world.isolate(False)
         assert (await running).committed
 
 
-async def test_proposal_is_handed_over_only_for_the_same_payloads() -> None:
+async def test_submit_whose_participant_reaches_only_the_isolated_node_is_aborted_everywhere() -> None:
     async with connected() as world:
-        world.first.consensus.held = True
-        running = world.start(world.client.submit, {"bank": 1}, txid=(txid := TxId.new()))
-        await async_until(lambda: world.first.proposed(Decide))
-        caller = await Caller.of(world.first)
-        for amount in 1, 2:
-            assert ("proposal" in await caller.ask("hand_over", txid, compute_digest({"bank": amount}))) == (
-                amount == 1
-            )
-        running.cancel()
+        near = await Bank("near", prepare=SILENCE).join(world.first)
+        running = world.start(world.client.submit, {"near": 1}, timeout=LONG_S)
+        await async_until(lambda: near.silent)
+        world.isolate()
+        vote(near, YES)
+        outcome = await running
+        assert (outcome.cause, outcome.branch) == (AbortCause.NOT_CONNECTED, "near")
+        world.isolate(False)
+        await near.hears("abort", outcome.txid)
+        assert "commit" not in near.told(outcome.txid)
 
 
 @pytest.mark.parametrize("heals_first", [False, True])
-async def test_no_vote_keeps_its_reason_and_releases_the_lock(heals_first: bool) -> None:
+async def test_no_vote_keeps_its_reason(heals_first: bool) -> None:
     async with connected(prepare=SILENCE, abort=SILENCE) as world:
-        running = world.start(world.client.submit, {"bank": 1}, locks=["job"], timeout=LONG_S)
+        running = world.start(world.client.submit, {"bank": 1}, timeout=LONG_S)
         await async_until(lambda: world.bank.silent)
         world.isolate()
-        await asyncio.wait([running], timeout=3.03)
+        await async_until(lambda: len(world.bank.silent) == 2)
         world.isolate(not heals_first)
-        world.bank.speak([int(VoteKind.NO), "declined", "voted-no", None])
+        vote(world.bank, DECLINED)
         assert (await running).reason == "declined"
-        world.isolate(False)
-        await async_until(lambda: not world.locks)
 
 
 async def test_coordinator_without_ticket_does_not_release_the_lock() -> None:
