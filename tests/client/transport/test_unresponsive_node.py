@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import pytest
+
 from raftcoord import COMMIT, TxId
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc.connection import Connection
@@ -54,14 +56,15 @@ def test_decide_fails_over_from_hung_node(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_submit_to_hung_node_is_resolved_elsewhere(client_of: ClientOf) -> None:
+@pytest.mark.parametrize(("method", "locks"), [("submit", []), ("resolve", ["job"])])
+def test_submit_to_hung_node_is_finished_elsewhere(client_of: ClientOf, method: str, locks: list[str]) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         vanishing(nodes[0])
         for node in nodes:
-            node.answers["resolve"] = aborted("nobody has decided it")
+            node.answers[method] = aborted("sold out")
         async with client_of(nodes, nodes[0]) as client:
-            assert not (await client.submit({"bank-a": []}, timeout=LONG_S)).committed
-        assert [node.methods.count("submit") for node in nodes] == [1, 0, 0]
+            assert not (await client.submit({"bank-a": []}, locks=locks, timeout=LONG_S)).committed
+        assert [each for node in nodes for each in node.methods] == ["submit", method]
 
     on_cluster(script)
 
