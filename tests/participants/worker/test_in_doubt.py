@@ -9,6 +9,7 @@ from raftcoord.limits import WorkerBounds
 from raftcoord.participants.worker.in_doubt import (
     CONCURRENT_QUERIES_MAX,
     COORDINATOR_TIMEOUT_S,
+    PROGRAM,
     InDoubtBranches,
     OutcomeQuery,
 )
@@ -118,14 +119,70 @@ def test_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranches) 
     assert len(doubts) == 0
 
 
-def test_coordinator_disconnect_resolves_only_its_own_branches(doubts: InDoubtBranches) -> None:
+def query_until_resolve(doubts: InDoubtBranches) -> list[float]:
+    """Answer each query about the only branch without an outcome. Return their times; the last is the resolve."""
+    times = []
+    while True:
+        now = doubts.next_query_at()
+        assert now is not None
+        times.append(now)
+        (query,) = doubts.take_due_queries(now)
+        if query.resolve:
+            return times
+        doubts.retry(query.txid, now + 0.01)
+
+
+def test_coordinator_disconnect_affects_only_its_own_branches(doubts: InDoubtBranches) -> None:
     lost, other = object(), object()
     doubts.add(T[0], 100.0, 100.0, lost)
     doubts.add(T[1], 100.0, 100.0, other)
     doubts.on_coordinator_lost(lost, 1.0)
     assert doubts.next_query_at() == 1.0
-    assert [(query.txid, query.resolve) for query in doubts.take_due_queries(1.0)] == [(T[0], True)]
-    assert doubts.next_query_at() != 100.0 or doubts.take_due_queries(99.0) == []
+    assert [(query.txid, query.resolve) for query in doubts.take_due_queries(1.0)] == [(T[0], False)]
+    doubts.drop(T[0])
+    assert doubts.next_query_at() == 100.0
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_orphaned_branch_queries_every_node_and_is_resolved_within_4_seconds(seed: int) -> None:
+    doubts = InDoubtBranches(random.Random(seed), BOUNDS)
+    doubts.add(T[0], 100.0, 100.0, "n1")
+    doubts.on_coordinator_lost("n1", BOUNDS.orphaned_grace_s)
+    *searches, resolved_at = query_until_resolve(doubts)
+    assert len(searches) >= limits.MEMBERS_MAX
+    assert resolved_at < 4
+
+
+def test_repeated_prepare_replaces_the_coordinator(doubts: InDoubtBranches) -> None:
+    doubts.add(T[0], 20.0, 20.0, "n1")
+    doubts.add(T[0], 30.0, 30.0, "n2")
+    doubts.on_coordinator_lost("n1", 1.0)
+    assert query_until_resolve(doubts)[-1] == 30.0
+
+
+def test_repeated_prepare_ends_the_search_until_its_node_disconnects(doubts: InDoubtBranches) -> None:
+    for txid in T[:2]:
+        doubts.add(txid, 20.0, 20.0, "n1")
+    doubts.on_coordinator_lost("n1", 1.0)
+    doubts.add(T[0], 30.0, 30.0, "n2")
+    doubts.add(T[1], 30.0, 30.0, "n3")
+    doubts.on_coordinator_lost("n3", 2.0)
+    resolved_at: dict[TxId, float] = {}
+    while (now := doubts.next_query_at()) is not None:
+        for query in doubts.take_due_queries(now):
+            doubts.retry(query.txid, now)
+            if query.resolve:
+                resolved_at[query.txid] = now
+                doubts.drop(query.txid)
+    assert resolved_at[T[0]] == 30.0
+    assert resolved_at[T[1]] < 5
+
+
+def test_repeated_prepare_leaves_a_called_branch_to_its_program(doubts: InDoubtBranches) -> None:
+    doubts.add(T[0], 20.0, 20.0, PROGRAM)
+    doubts.add(T[0], 30.0, 30.0, "n2")
+    doubts.on_coordinator_lost("n2", 1.0)
+    assert query_until_resolve(doubts) == [20.0]
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -21,7 +21,7 @@ from raftcoord.config import Address
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import RUNNING_HERE_REASON, status_for_branch
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
-from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
+from raftcoord.participants.interface import Abort, Participant, Reply, Request, WrongCluster
 from raftcoord.participants.interface.outages import DatabaseBusy
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
@@ -49,6 +49,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     set_worker_bounds(
         monkeypatch,
         resolve_grace_s=0.02,
+        orphaned_grace_s=0.02,
         restored_grace_s=0.1,
         backoff_s_min=0.001,
         backoff_s_max=0.02,
@@ -898,17 +899,61 @@ def test_outcome_is_retried_until_applied(monkeypatch: pytest.MonkeyPatch) -> No
     run(test)
 
 
-def test_coordinator_disconnect_triggers_resolve(
-    bank: SqliteParticipant,
-) -> None:
+def abort_on_resolve(method: str, txid: TxId) -> State:
+    return State.ABORTED if method == "resolve" else State.UNDECIDED
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("has_voted", [True, False])
+def test_coordinator_disconnect_triggers_resolve(has_voted: bool) -> None:
+    """The branch first asks every other node whether it runs the transaction."""
+
     async def test() -> None:
-        coordinator, other = FakeNode("n1"), FakeNode("n2")
-        other.outcome = lambda method, txid: State.ABORTED
-        txid = TxId.new()
-        async with serving(bank, coordinator, other):
-            assert await coordinator.prepare(txid, ADD, 600_000) == YES  # ten minutes are left until its deadline
+        gate, coordinator, others = Gate(), FakeNode("n1"), [FakeNode("n2"), FakeNode("n3")]
+        for node in others:
+            node.outcome = abort_on_resolve
+        async with serving(gate, coordinator, *others) as worker:
+            gate.open.clear()
+            voting = asyncio.create_task(coordinator.prepare(TxId.new(), None, 600_000))  # ten minutes are left
+            await async_until(gate.entered.is_set)
+            if has_voted:
+                gate.open.set()
+                assert await voting == YES
             await coordinator.stop()
+            await voting
+            await async_until(lambda: len(worker._nodes.list_connections()) == 2)
+            gate.open.set()
+            await async_until(lambda: any(isinstance(each, Abort) for batch in gate.batches for each in batch))
+        assert [node.asked[0][0] for node in others] == ["status", "status"]
+        assert [method for node in others for method, _ in node.asked].count("resolve") == 1
+
+    run(test)
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("sign", ["status", "prepare"])
+def test_orphaned_branch_waits_for_second_coordinator(bank: SqliteParticipant, sign: str) -> None:
+    """The second coordinator either reports that it runs the transaction, or repeats the prepare."""
+
+    async def test() -> None:
+        first, second, other = FakeNode("n1"), FakeNode("n2"), FakeNode("n3")
+        other.outcome = abort_on_resolve
+        txid = TxId.new()
+        async with serving(bank, first, second, other):
+            assert await first.prepare(txid, ADD, 600_000) == YES
+            if sign == "prepare":
+                assert await second.prepare(txid, ADD, 600_000) == YES
+            else:
+                second.outcome = lambda method, txid: [int(State.UNDECIDED), RUNNING_HERE_REASON, "", 1, 1]
+            await first.stop()
+            if sign == "prepare":
+                await asyncio.sleep(0.3)  # far longer than a search
+                assert not second.asked
+            else:
+                await async_until(lambda: len(second.asked) + len(other.asked) > limits.MEMBERS_MAX + 1)
+            assert "resolve" not in [method for method, _ in second.asked + other.asked]
+            await second.stop()
             await async_until(lambda: bank.finished(txid) is Verdict.ABORT)
-            assert other.asked == [("resolve", txid)]
+        assert bank.balance("alice") == 100
 
     run(test)
