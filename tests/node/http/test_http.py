@@ -356,9 +356,11 @@ async def test_every_operation_is_served_and_described() -> None:
             about = described[f"/v1/{operation.name}"]
             assert ("get" in about) is operation.reads
             body = about["post"]["requestBody"]["content"]["application/json"]["schema"]
-            key_names = ["key", "created_ms", "attempts"] if operation.name in ("submit", "saga") else []
-            assert list(body["properties"]) == [*operation.names, *key_names]
-            answer = await world.post(operation.name, **({"txid": str(new_txid())} if key_names else {}))
+            extra_names = (
+                ["key", "created_ms", "attempts", "references"] if operation.name in ("submit", "saga") else []
+            )
+            assert list(body["properties"]) == [*operation.names, *extra_names]
+            answer = await world.post(operation.name, **({"txid": str(new_txid())} if extra_names else {}))
             if body["required"]:
                 assert answer.status_code == 400
                 assert answer.json()["message"].split(";")[0] == f"{operation.name} needs {', '.join(body['required'])}"
@@ -518,7 +520,8 @@ async def test_aborts_are_counted_by_their_cause() -> None:
         await world.post("resolve", txid=asked)
         deaf.speak([1, ""])
         await task
-        _, task = await submit("deaf")
+        txid, task = await submit("deaf", timeout_ms=1_000)  # the node waits for it to return while time remains
+        await deaf.hears("prepare", TxId.parse(txid))
         deaf.leave()
         await task
         text = (await world.http.get("/metrics")).text

@@ -90,7 +90,8 @@ async def test_duplicates_and_python_share_a_retry_that_follows_the_release(oper
     async with open_shop() as shop:
         shop.seats.script["abort"] = SILENCE
         shop.bank.script["prepare"] = BUSY
-        calls = asyncio.gather(*(shop.post(operation) for _ in range(3)))
+        calls = asyncio.gather(*(shop.post(operation, attempts=2) for _ in range(3)))
+        await async_until(lambda: shop.seats.silent)
         assert await is_still_waiting(calls)
         assert len(list_prepares(shop.seats)) == 1
         shop.bank.script["prepare"] = YES
@@ -102,6 +103,50 @@ async def test_duplicates_and_python_share_a_retry_that_follows_the_release(oper
         async with AsyncClient([address], env=Env(Clock(), random.Random(1)), learn_members=False) as client:
             assert (await getattr(client, operation)(BOOKING, **KEY)).txid == txid
         assert len(list_prepares(shop.seats)) == 2
+
+
+@pytest.mark.parametrize("operation", ["submit", "saga"])
+@pytest.mark.parametrize("has_key", [True, False])
+async def test_commit_gives_200_when_it_is_applied_or_after_a_second(operation: str, has_key: bool) -> None:
+    def post(key: str) -> asyncio.Future[httpx.Response]:
+        name = {"key": key} if has_key else {"key": None, "created_ms": None, "txid": str(new_txid())}
+        return asyncio.ensure_future(shop.post(operation, **name))
+
+    async with open_shop() as shop:
+        shop.bank.script["commit"] = SILENCE
+        call = post("applied")
+        assert not (await asyncio.wait([call], timeout=0.9))[0]
+        shop.bank.speak(True)
+        assert (summarize(await call), (await call).json()["outstanding"]) == ((200, "COMMITTED"), [])
+        async with asyncio.timeout(1.1):
+            late = await post("late")
+        assert (summarize(late), late.json()["outstanding"]) == ((200, "COMMITTED"), ["bank"])
+
+
+@pytest.mark.parametrize(("step_s", "result"), [(18.5, (200, "COMMITTED")), (19.5, (503, "unavailable"))])
+async def test_saga_has_twenty_seconds_and_one_attempt(step_s: float, result: tuple[int, str]) -> None:
+    """The last second is reserved for the decision."""
+    async with open_shop() as shop:
+        shop.bank.script["prepare"] = SILENCE
+        asyncio.get_running_loop().call_later(step_s, shop.bank.speak, YES)
+        assert summarize(await shop.post("saga")) == result
+        assert list_prepares(shop.bank) == [txid_for(**KEY)]
+
+
+@pytest.mark.parametrize(
+    ("operation", "is_remote", "attempts", "txids"),
+    [("saga", False, None, 1), ("submit", True, None, 1), ("submit", True, 3, 3), ("submit", False, None, 5)],
+)
+async def test_saga_and_remote_step_get_one_txid_in_a_call_by_default(
+    operation: str, is_remote: bool, attempts: int | None, txids: int
+) -> None:
+    async with open_shop() as shop:
+        shop.bank.script["prepare"] = BUSY
+        if is_remote:
+            shop.served.node.sessions.remote_steps.add("bank")
+        for calls in (1, 2):
+            assert summarize(await shop.post(operation, attempts=attempts)) == (503, "unavailable")
+            assert len(set(list_prepares(shop.bank))) == calls * txids
 
 
 async def test_key_that_a_client_sent_with_the_wire_form_is_the_same_request_with_references() -> None:
@@ -144,6 +189,7 @@ async def test_outcome_is_final_and_is_included_for_other_payloads(vote: Any) ->
         assert (await shop.post(txid=outcome["txid"], key=None, created_ms=None)).json() == outcome
         reused = await shop.post(payloads={"bank": 70})
         assert summarize(reused) == (409, "key_reused")
+        assert outcome.pop("outstanding", None) == ([] if vote is YES else None)
         assert reused.json()["outcome"] == outcome
 
 
@@ -246,8 +292,13 @@ async def test_resend_cures_overload_isolation_and_doubt() -> None:
         consensus.is_isolated = True
         assert await shop.book() == (503, "unavailable")
         consensus.is_isolated = False
+        shop.bank.script["prepare"] = SILENCE
+        call = asyncio.ensure_future(shop.book())
+        await async_until(lambda: shop.bank.silent)
         consensus.held = True
-        assert await shop.book() == (504, "in_doubt")
+        shop.bank.speak(YES)
+        assert await call == (504, "in_doubt")
+        assert await shop.book() == (503, "unavailable")
         consensus.release()
         assert await shop.book() == (200, "COMMITTED")
         assert len(list_prepares(shop.bank)) == 1
@@ -277,8 +328,9 @@ async def test_wait_for_completion_does_not_hide_an_outcome_at_the_time_limit(vo
 
 async def test_completed_refusal_waits_for_a_disconnected_participant() -> None:
     async with open_shop() as shop:
+        shop.bank.script["prepare"] = NO
+        assert await shop.book() == (200, "ABORTED")
         shop.bank.leave()
-        shop.seats.script["prepare"] = NO
         call = asyncio.ensure_future(shop.book(wait="completed"))
         assert await is_still_waiting(call)
         await shop.bank.join(shop.served)
