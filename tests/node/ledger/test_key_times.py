@@ -170,7 +170,8 @@ async def test_large_results_abort_before_the_commit() -> None:
 @pytest.mark.parametrize("key", [None, "order"])
 async def test_outcome_names_the_participants_that_have_not_applied_it(key: str | None) -> None:
     async with open_shop() as shop:
-        assert (await shop.clients[0].submit(ORDER)).outstanding == ("seats", "bank")
+        assert (await shop.clients[0].submit(ORDER, wait="decided")).outstanding == ("seats", "bank")
+        assert (await shop.clients[0].submit(ORDER)).outstanding == ()
         assert (await shop.clients[0].submit(ORDER, wait="completed")).outstanding == ()
         shop.bank.script["commit"] = SILENCE
         for client in shop.clients:

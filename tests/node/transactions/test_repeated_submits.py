@@ -10,13 +10,13 @@ import pytest
 
 from raftcoord import AbortCause, AsyncClient, KeyReused, LocalProtocolError, TxId, Unavailable, Verdict, txid_for
 from raftcoord._internal.env import Env
-from raftcoord.api.key_txids import compute_key_digest
 from raftcoord.api.messages.roster import NodeAddress
 from raftcoord.api.operations import SUBMIT
 from raftcoord.api.payloads import compute_digest
-from raftcoord.core.tables.key_times import BindKey
+from raftcoord.core.tables.decisions import Decide
 from raftcoord.errors import InDoubt
 from raftcoord.node.http.app import HttpCaller
+from raftcoord.node.participants.failover import STEP_TRIES_MAX
 from raftcoord.rpc.codes import OVERLOADED, RpcError
 from tests.node.local_consensus import Log
 from tests.node.world import NO, NOW_MS, SILENCE, YES, Bank, Clock, Served, new_txid, serving
@@ -61,12 +61,12 @@ def acknowledge(participant: Bank) -> None:
 
 
 @BOTH_METHODS
-@pytest.mark.parametrize("options", [KEY, {"attempts": 2}])
-async def test_retry_waits_until_the_reservation_is_released(method: str, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("key", [KEY, {}])
+async def test_retry_waits_until_the_reservation_is_released(method: str, key: dict[str, Any]) -> None:
     async with open_shop() as (client, _, seats, bank):
         seats.script["abort"] = SILENCE
         bank.script["prepare"] = BUSY
-        call = asyncio.ensure_future(getattr(client, method)(BOOKING, timeout=600, **options))
+        call = asyncio.ensure_future(getattr(client, method)(BOOKING, timeout=600, attempts=2, **key))
         assert await is_still_waiting(call)
         assert len(list_prepares(seats)) == 1
         bank.script["prepare"] = YES
@@ -114,14 +114,15 @@ async def test_key_accepts_the_same_payloads_as_a_txid(method: str, payload: Any
 
 
 async def test_absent_participant_ends_the_attempts() -> None:
-    async with open_shop() as (client, _, seats, bank):
+    async with open_shop() as (client, nodes, seats, bank):
         bank.leave()
         assert not await client.submit(BOOKING, attempts=5)
         for _ in range(2):
             async with asyncio.timeout(3):  # the outage is known, so the call does not wait for its whole timeout
                 with pytest.raises(Unavailable, match="'bank'"):
                     await client.submit(BOOKING, **KEY)
-        assert len(list_prepares(seats)) == 2
+        assert len({decide.txid for each in nodes for decide in each.proposed(Decide)}) == 2
+        assert not list_prepares(seats)
 
 
 @pytest.mark.parametrize("vote", [YES, NO])
@@ -148,11 +149,14 @@ async def test_key_finds_the_commit_of_a_loop_around_txid_for(cause: AbortCause)
 
 async def test_unknown_outcome_starts_no_further_attempt() -> None:
     async with open_shop() as (client, nodes, _, bank):
-        nodes[0].consensus.log.append(BindKey(compute_key_digest(KEY["key"]), KEY["created_ms"], True))
+        bank.script["prepare"] = SILENCE
+        call = asyncio.ensure_future(client.submit(BOOKING, **KEY))
+        await async_until(lambda: bank.silent)
         for each in nodes:
             each.consensus.held = True
+        bank.speak(YES)
         with pytest.raises(InDoubt, match="same key"):
-            await client.submit(BOOKING, **KEY)
+            await call
         assert len(list_prepares(bank)) == 1
 
 
@@ -178,7 +182,7 @@ async def test_invalid_options_send_nothing(options: dict[str, Any]) -> None:
 
 async def test_batch_passes_keys_and_attempts() -> None:
     async with open_shop() as (client, _, _, bank):
-        votes = iter([BUSY, YES] * 3)
+        votes = iter([BUSY, YES] * 2 + [BUSY] * STEP_TRIES_MAX + [YES])
         bank.script["prepare"] = lambda _: next(votes)
         items: Any = [BOOKING, (("a", NOW_MS), BOOKING, ["seat"]), (("b", NOW_MS), [{"bank": 1}]), ((None, None), {})]
         results: Any = [each async for each in client.submit_many(items, concurrency=1, attempts=2)]
@@ -207,6 +211,8 @@ async def test_completed_waits_on_a_repeat_and_after_the_node_stops(method: str,
         await nodes[0].node.stop()
         nodes[1].consensus.log.lead(nodes[1].consensus)
         await client.resolve(txid)
+        bank.script["prepare"] = YES
+        bank.speak(YES)  # the second node may have repeated the prepare, and waits for this vote
         waiting.append(send("completed"))
         assert [await is_still_waiting(each) for each in waiting] == [True] * len(waiting)
         acknowledge(seats)
@@ -271,7 +277,7 @@ async def test_committed_txid_with_changed_payloads_warns_against_a_new_txid() -
 async def test_step_that_is_lost_during_its_work_delays_the_earlier_undos() -> None:
     async with open_shop() as (client, nodes, seats, bank):
         bank.script["prepare"] = SILENCE
-        call = asyncio.ensure_future(client.saga(BOOKING, timeout=600))
+        call = asyncio.ensure_future(client.saga(BOOKING))
         await async_until(lambda: bank.silent)
         bank.leave()
         txid = (await call).txid

@@ -76,7 +76,7 @@ async def test_abort_names_missing_participant() -> None:
         state, reason, branch, *_ = await client.submit(txid, "a", "nobody", timeout_ms=200)
         assert (state, branch) == (State.ABORTED, "nobody")
         assert reason.startswith("participant 'nobody' is not connected to this node: start it, or correct the name")
-        await bank.hears("abort", txid)
+        assert not bank.heard
 
 
 async def test_submit_waits_briefly_for_participant() -> None:

@@ -187,7 +187,7 @@ async def test_why_lists_every_vote_with_reason() -> None:
         "bank-c": "read-only",
         "bank-d": "no: alice: not enough",
     }
-    assert late_votes["bank-b"] == "no answer"
+    assert late_votes["bank-b"] == "not asked: the transaction was already decided"
     assert late_votes["bank-e"].startswith("not asked: participant 'bank-e' is not connected to this node: start it")
 
 
