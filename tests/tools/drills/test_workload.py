@@ -37,6 +37,13 @@ def check_invariant(keys):
     assert len(set(keys)) == len(keys)
     assert sqlite3.connect("bob.db").execute("SELECT cents FROM account").fetchone() == (1000 + len(keys),)
 """
+FAILS_TWICE = """
+bugs = [KeyError(), KeyError()] if name == "alice" else []
+def add(db, cents, add=add):
+    if bugs:
+        raise bugs.pop()
+    return add(db, cents)
+"""
 
 
 @pytest.fixture
@@ -144,6 +151,16 @@ def test_run_without_aborts_names_them_as_not_tested(project: Path) -> None:
 
 
 @pytest.mark.slow("it starts a node and two participants")
+def test_aborts_before_a_commit_of_the_key_are_counted(project: Path) -> None:
+    account = project / "account.py"
+    account.write_text(account.read_text().replace("\nserve(", FAILS_TWICE + "serve("))
+    append(project / "drill.py", SAGA.replace("saga", "submit"))
+    code, report = run_short_drill()
+    assert (code, report["figures"]["aborted"]) == (0, 0), report
+    assert report["temporary_aborts"] == {"participant-failed": 2}
+
+
+@pytest.mark.slow("it starts a node and two participants")
 def test_run_without_commits_does_not_hold(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trial, "RECOVERY_TIMEOUT_S", 0.5)
     append(project / "drill.py", "def make_payloads(): return {'alice': -5000}")
@@ -158,6 +175,7 @@ def test_run_without_commits_does_not_hold(project: Path, monkeypatch: pytest.Mo
     ("old", "new", "code", "message"),
     [
         ("key=key)", "key='shop ' + key).committed", 0, "not tested: the nodes' ledgers"),
+        ("key=key)", "key='shop ' + key)", 0, "not tested: the aborts before a retry"),
         (", key=key)", ")", 6, "outcomes differ"),
         ('"bob": 1', '"bob": random.randrange(10**9)', 2, "random.Random(key)"),
         ("return client", "client", 2, "send() must return an Outcome"),

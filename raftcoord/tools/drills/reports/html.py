@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from raftcoord.api.reports.explain import Why
 from raftcoord.api.reports.times import format_timestamp
+from raftcoord.errors import AbortCause
 from raftcoord.tools.drills.reports.markup import Markup, element, plot_timeline
 from raftcoord.tools.drills.reports.report import DrillReport
 from raftcoord.tools.drills.reports.text import (
@@ -124,7 +125,8 @@ def _render_drill(run: DrillRun, *, titled: bool) -> Markup:
         render_summary(summarize_drill(report)),
         *_render_violations(report),
         *_render_actions(report),
-        *(_render_timeline(report.timeline, has_banks="banks" in report.figures) if report.timeline else []),
+        *(_render_timeline(report.timeline) if report.timeline else []),
+        *_render_aborts(report),
         *_render_crash_cases(report),
         id=_section_id(run.name),
     )
@@ -178,7 +180,7 @@ def _render_actions(report: DrillReport) -> Iterable[Markup]:
         )
 
 
-def _render_timeline(timeline: Timeline, *, has_banks: bool) -> Iterable[Markup]:
+def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
     yield element("h3", "Results for clients")
     if timeline.faults:
         yield element(
@@ -192,13 +194,16 @@ def _render_timeline(timeline: Timeline, *, has_banks: bool) -> Iterable[Markup]
         [_format_phase_row(each) for each in timeline.phases],
         numbers_from=1,
     )
-    if not timeline.aborts:
+
+
+def _render_aborts(report: DrillReport) -> Iterable[Markup]:
+    if not report.aborts:
         return
     yield element("h3", "Aborted transactions, by cause")
-    if has_banks and any(cause.startswith("account") for cause, _ in timeline.aborts):
+    if "banks" in report.figures and any(each.cause is AbortCause.VOTED_NO for each in report.aborts):
         yield element("p", "Some accounts are empty on purpose, so that some orders are refused.")
-    lines = [(cause, f"{count:,}") for cause, count in timeline.aborts] or [("everything was committed", "")]
-    yield render_table(("cause", "transactions"), lines, numbers_from=1)
+    lines = [(each.cause.value, each.example, f"{each.transactions:,}") for each in report.aborts]
+    yield render_table(("cause", "example", "transactions"), lines, numbers_from=2)
 
 
 def _format_phase_row(phase: PhaseLatency) -> Sequence[str]:

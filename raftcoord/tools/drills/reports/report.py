@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 from raftcoord._internal.releases import RELEASE
 from raftcoord.errors import check
 from raftcoord.tools.drills.options import DrillOptions
-from raftcoord.tools.drills.rig.audit import VIOLATIONS_SHOWN_MAX, AuditViolation
+from raftcoord.tools.drills.rig.audit import VIOLATIONS_SHOWN_MAX, AbortCount, AuditViolation
 from raftcoord.tools.drills.rig.client_history import History, Timeline, percentile
 
 EventKind = Literal["start", "progress", "fault", "heal", "settle", "audit", "kept", "step"]
@@ -94,6 +94,7 @@ class DrillReport:
         interrupted: Whether the run was stopped early, so that the verdict covers only part of it.
         setting: A description of the cluster and load.
         cluster: The name of the user's cluster, or "" for a throwaway cluster.
+        aborts: The aborted transactions by cause, or None if the drill has not read them from the ledgers.
     """
 
     name: str
@@ -109,6 +110,14 @@ class DrillReport:
     details: RunDetails = RunDetails()
     timeline: Timeline | None = None
     cluster: str = ""
+    aborts: Sequence[AbortCount] | None = None
+
+    @property
+    def temporary_aborts(self) -> dict[str, int] | None:
+        """The number of aborts for each cause that is not a refusal, or None if they were not counted."""
+        if self.aborts is None:
+            return None
+        return {each.cause.value: each.transactions for each in self.aborts if each.cause.retryable}
 
     @property
     def held(self) -> bool:
@@ -163,6 +172,7 @@ class DrillReport:
             "violation_count": len(self.violations),
             "violations": [violation.to_json() for violation in self.violations[:VIOLATIONS_SHOWN_MAX]],
             "faults": [fault.to_json() for fault in self.faults],
+            "temporary_aborts": self.temporary_aborts,
             "figures": {name: round_for_json(value) for name, value in self.figures.items()},
             **self.more,
             "directory": str(self.directory) if self.directory else None,

@@ -41,6 +41,7 @@ def summarize_drill(report: DrillReport) -> list[tuple[str, str]]:
         ("Failures caused", summarize_faults(report)),
         ("Longest interruption", _format_commit_gap(report.figures.get("longest_pause_s"))),
         ("Aborted transactions", f"{aborted:,}.{effect}" if aborted else ""),
+        ("Aborts other than refusals", _format_temporary_aborts(report)),
         ("Next step", next_step),
     ]
     return [row for row in rows if row[1]]
@@ -71,6 +72,15 @@ def _format_commit_gap(pause_s: float | None) -> str:
     return f"{pause_s:.2f} s without a commit" if pause_s and not math.isnan(pause_s) else ""
 
 
+def _format_temporary_aborts(report: DrillReport) -> str:
+    """Return a text such as "5 (3 no-answer, 2 timeout)", or "" if the aborts were not counted."""
+    counts = report.temporary_aborts
+    if counts is None:
+        return ""
+    causes = ", ".join(f"{count:,} {cause}" for cause, count in counts.items())
+    return f"{sum(counts.values()):,} ({causes})" if counts else "0"
+
+
 def format_verdict_counts(results: Mapping[str, Any]) -> str:
     """Return a line that counts the drills that passed, failed or did not run."""
     runs = results["drills"]
@@ -91,10 +101,13 @@ def format_result(report: DrillReport) -> str:
 
 
 def describe_findings(report: DrillReport) -> list[str]:
-    """Return lines for the result and the longest gap between commits."""
-    pause_s = report.figures.get("longest_pause_s", math.nan)
-    pause = [] if math.isnan(pause_s) else [f"the longest pause without a commit was {pause_s:.2f} s"]
-    return [format_result(report), *pause]
+    """Return lines for the result, the longest gap between commits, and the aborts."""
+    lines = [format_result(report)]
+    if not math.isnan(pause_s := report.figures.get("longest_pause_s", math.nan)):
+        lines.append(f"the longest pause without a commit was {pause_s:.2f} s")
+    if aborts := _format_temporary_aborts(report):
+        lines.append(f"aborts other than refusals: {aborts}")
+    return lines
 
 
 # -- faults -----------------------------------------------------------------------------------------------------------

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from raftcoord.api.reports.explain import Why
+from raftcoord.errors import AbortCause
 from raftcoord.tools.drills.rig.client_history import Told, to_recorded_calls
 from raftcoord.tools.drills.rig.orders import HOME_BANK, OpeningBalances, Order, format_cents
 from raftcoord.tools.history.checker import verify_history
@@ -40,9 +41,19 @@ class LedgerRow(NamedTuple):
     outstanding: tuple[str, ...] = ()
     term: int = 0
     index: int = 0  # type: ignore[assignment]
+    cause: AbortCause | None = None
+    reason: str = ""
 
 
 UNDECIDED: Final = LedgerRow(State.UNDECIDED)
+
+
+class AbortCount(NamedTuple):
+    """The number of transactions that were aborted with one cause, and the reason of one of them."""
+
+    cause: AbortCause
+    transactions: int
+    example: str
 
 
 class Payment(NamedTuple):
@@ -139,6 +150,17 @@ def audit_ledgers(told: Sequence[Told], ledgers: Mapping[str, Mapping[TxId, Ledg
     case = _LedgerAuditor(dict.fromkeys(each.txid for each in told), list(told), ledgers)
     case.collect_outcomes()
     return [*case.check_ledgers_agree(), *case.check_history(), *case.check_responses(), *case.check_log_positions()]
+
+
+def count_aborts(ledgers: Mapping[str, Mapping[TxId, LedgerRow]]) -> list[AbortCount]:
+    """Count the aborted transactions by cause, most frequent first."""
+    reasons: defaultdict[AbortCause, dict[TxId, str]] = defaultdict(dict)
+    for rows in ledgers.values():
+        for txid, row in rows.items():
+            if row.cause is not None:
+                reasons[row.cause][txid] = row.reason
+    counts = (AbortCount(cause, len(found), min(found.values())) for cause, found in reasons.items())
+    return sorted(counts, key=lambda each: each.transactions, reverse=True)
 
 
 @dataclass(slots=True)

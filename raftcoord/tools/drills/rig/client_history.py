@@ -7,9 +7,7 @@ cluster against these responses. Nothing in the history is read directly from a 
 import itertools
 import json
 import math
-import re
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
@@ -183,14 +181,8 @@ STEP_S: Final = 0.5
 STEPS_MAX: Final = 600
 """Maximum number of points in a plot. Longer trials use longer steps."""
 
-CAUSES_MAX: Final = 12
-"""Maximum number of abort causes listed separately. The rest are grouped together."""
-
-CAUSE_LENGTH_MAX: Final = 160
 BEFORE_FAULTS: Final = "before faults"
 DURING_FAULTS: Final = "during faults"
-_PARENTHESES_PATTERN: Final = re.compile(r"\s*\([^()]*\)")
-_NAME_OR_NUMBER_PATTERN: Final = re.compile(r"'[^']*'|\b[0-9]+(?:[.,:][0-9]+)*")
 
 
 class Interval(NamedTuple):
@@ -229,7 +221,6 @@ class Timeline:
     faults: Sequence[Interval]
     longest_pause: Interval | None
     phases: Sequence[PhaseLatency]
-    aborts: Sequence[tuple[str, int]]
 
     @property
     def duration_s(self) -> float:
@@ -269,18 +260,6 @@ def build_timeline(
         faults,
         _find_longest_commit_gap(commits),
         _latency_by_phase(commits, faults),
-        _count_abort_causes(submits),
-    )
-
-
-def normalize_abort_reason(reason: str) -> str:
-    """Normalize an abort reason so that similar reasons can be grouped.
-
-    Text in parentheses is removed. Quoted names and numbers are replaced with an ellipsis.
-    """
-    return (
-        _NAME_OR_NUMBER_PATTERN.sub("…", _PARENTHESES_PATTERN.sub("", reason)).strip()[:CAUSE_LENGTH_MAX]
-        or "no reason was given"
     )
 
 
@@ -352,15 +331,3 @@ def _latency_by_phase(commits: Iterable[Told], faults: Sequence[Interval]) -> li
             phase = BEFORE_FAULTS if each.returned_s < first_s else "after faults"
         latencies[phase].append(_latency_ms(each))
     return [PhaseLatency(phase, len(ms), percentile(ms, 50), percentile(ms, 99)) for phase, ms in latencies.items()]
-
-
-def _count_abort_causes(submits: Collection[Told]) -> list[tuple[str, int]]:
-    """Count uncommitted transactions by cause, most frequent first."""
-    ends = {"known": "", "unknown": "in doubt: ", "not attempted": "not attempted: "}
-    causes = Counter(
-        ends[each.certainty] + normalize_abort_reason(each.reason)
-        for each in submits
-        if each.state is not State.COMMITTED
-    ).most_common()
-    rest = sum(count for _, count in causes[CAUSES_MAX:])
-    return [*causes[:CAUSES_MAX], *([("other causes", rest)] if rest else [])]

@@ -15,7 +15,7 @@ from raftcoord.api.answers import Row
 from raftcoord.api.reports import leader as leading
 from raftcoord.api.reports.leader import Leader
 from raftcoord.config import Config, NodeConfig
-from raftcoord.errors import RemoteProtocolError, Unavailable
+from raftcoord.errors import RemoteProtocolError, Unavailable, parse_abort_cause
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
@@ -117,7 +117,9 @@ class NodeLink:
                 if row is None:
                     state, _, _, term, index = await self.request("status", [txid], timeout_s=5 * REQUEST_TIMEOUT_S)
                     return LedgerRow(State(state), (), term, index)
-                return LedgerRow(State(row["state"]), tuple(row["outstanding"]), row["term"], row["index"])
+                state = State(row["state"])
+                cause = parse_abort_cause(row["cause"]) if state is State.ABORTED else None
+                return LedgerRow(state, tuple(row["outstanding"]), row["term"], row["index"], cause, row["reason"])
             except Unavailable:
                 if loop.time() >= until_s:
                     raise

@@ -5,8 +5,9 @@ from pathlib import Path
 from xml.etree import ElementTree as Xml
 
 from raftcoord.api.reports.explain import Moment, Why
+from raftcoord.errors import AbortCause
 from raftcoord.tools.drills.reports.report import DrillReport, FaultRecord
-from raftcoord.tools.drills.rig.audit import AuditViolation
+from raftcoord.tools.drills.rig.audit import AbortCount, AuditViolation
 from raftcoord.tools.drills.rig.client_history import Interval, Told, build_timeline
 from raftcoord.tools.drills.series import DrillRun
 from raftcoord.types import State, TxId
@@ -37,6 +38,7 @@ def report(name: str = "storm", *, broken: bool = False, text: str = "plain") ->
         text,
         setting=text,
         timeline=over_time,
+        aborts=[AbortCount(AbortCause.VOTED_NO, 1, text)],
         more={"not_tested": [text]},
     )
 

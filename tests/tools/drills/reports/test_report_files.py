@@ -9,7 +9,7 @@ from xml.etree import ElementTree as Xml
 import pytest
 from click.testing import CliRunner
 
-from raftcoord.errors import Unavailable
+from raftcoord.errors import AbortCause, Unavailable
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.options import DrillOptions
@@ -18,6 +18,7 @@ from raftcoord.tools.drills.reports.html import render_page
 from raftcoord.tools.drills.reports.markup import linear_scale, logarithmic_scale
 from raftcoord.tools.drills.reports.report import DrillReport, FaultRecord, OnEvent, RunDetails
 from raftcoord.tools.drills.reports.text import summarize_drill
+from raftcoord.tools.drills.rig.audit import AbortCount
 from raftcoord.tools.drills.series import DrillRun, SeriesReport, SkippedDrill
 from raftcoord_cli.main import main
 from raftcoord_cli.terminal.errors import BROKEN
@@ -115,6 +116,28 @@ def test_text_report_shows_transaction_history(monkeypatch: pytest.MonkeyPatch) 
     assert "\x1b" not in output.partition("History of transaction")[2].partition("Figures")[0]
 
 
+def test_every_format_has_the_aborts_other_than_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
+    aborts = [
+        AbortCount(AbortCause.VOTED_NO, 5000, "sold out"),
+        AbortCount(AbortCause.DECIDED_ELSEWHERE, 1200, "resolved"),
+        AbortCount(AbortCause.NO_ANSWER, 3, "bank-a did not vote"),
+    ]
+    made = replace(report(), aborts=aborts)
+    monkeypatch.setitem(DRILLS, "storm", Drill("storm", "for a test", run=lambda *_: made, takes=frozenset()))
+    counts = "1,203 (1,200 decided-elsewhere, 3 no-answer)"
+    assert f"\n  aborts other than refusals: {counts}\n" in cli()[1]
+    assert made.to_json()["temporary_aborts"] == {"decided-elsewhere": 1200, "no-answer": 3}
+    page = element_text(parse_report(make_run(made)))
+    assert f"Aborts other than refusals\n{counts}" in page
+    assert "voted-no\nsold out\n5,000" in page
+
+
+def test_drill_that_counts_no_aborts_does_not_report_zero() -> None:
+    made = replace(report(), aborts=None)
+    assert made.to_json()["temporary_aborts"] is None
+    assert "refusals" not in element_text(parse_report(make_run(made)))
+
+
 def test_report_starts_with_summary_and_ends_with_figures() -> None:
     about = RunDetails("No outcome is lost.", "raftcoord drill run storm --seed 1", "2 cores", "2026-01-31 12:00 UTC")
     killed = [FaultRecord(f"kill -9 of n{term}, the leader of term {term}", term) for term in (1, 2)]
@@ -130,6 +153,7 @@ def test_report_starts_with_summary_and_ends_with_figures() -> None:
         "Time": "2026-01-31 12:00 UTC, 12 s, start and audit included",
         "Load": "3 nodes",
         "Failures caused": f"killed the leader (2 times); {SANITIZED_TEXT}",
+        "Aborts other than refusals": "0",
         "Next step": "None.",
     }
     text = element_text(root)

@@ -5,26 +5,23 @@ import math
 import pytest
 
 from raftcoord.tools.drills.rig.client_history import (
-    CAUSES_MAX,
     STEPS_MAX,
-    Certainty,
     Interval,
     PhaseLatency,
     Timeline,
     Told,
     build_timeline,
     latency_during_faults,
-    normalize_abort_reason,
 )
 from raftcoord.types import State, TxId
 
 BEGAN_S = 1000.0
 
 
-def make_response(called_s: float, returned_s: float, reason: str = "", certainty: Certainty = "known") -> Told:
-    """Return a COMMITTED response, or a failed one if ``reason`` is given."""
-    state = State.COMMITTED if not reason else State.ABORTED if certainty == "known" else None
-    return Told(TxId.new(), 0, "submit", BEGAN_S + called_s, BEGAN_S + returned_s, certainty, state, reason)
+def make_response(called_s: float, returned_s: float, reason: str = "") -> Told:
+    """Return a COMMITTED response, or an ABORTED one if ``reason`` is given."""
+    state = State.ABORTED if reason else State.COMMITTED
+    return Told(TxId.new(), 0, "submit", BEGAN_S + called_s, BEGAN_S + returned_s, "known", state, reason)
 
 
 def make_timeline(*answers: Told, faults: tuple[Interval, ...] = ()) -> Timeline:
@@ -90,25 +87,6 @@ def test_latency_is_split_by_fault_phase() -> None:
         PhaseLatency("during faults", 1, pytest.approx(600.0), pytest.approx(600.0)),  # type: ignore[arg-type]
         PhaseLatency("after faults", 1, 250.0, 250.0),
     ]
-
-
-def test_aborts_are_grouped_by_cause() -> None:
-    poor = [
-        make_response(0, 1, f"account '{n}' has 0: adding -{n} would leave -{n}, the minimum is 0") for n in range(3)
-    ]
-    made = make_timeline(
-        *poor,
-        make_response(0, 1, "n1 (127.0.0.1:7501) was lost", "unknown"),
-        make_response(0, 1, "stopped", "not attempted"),
-    )
-    assert made.aborts == [
-        ("account … has …: adding -… would leave -…, the minimum is …", 3),
-        ("in doubt: n1 was lost", 1),
-        ("not attempted: stopped", 1),
-    ]
-    many = make_timeline(*(make_response(0, 1, "x" * n) for n in range(1, CAUSES_MAX + 4)))
-    assert (len(many.aborts), many.aborts[-1]) == (CAUSES_MAX + 1, ("other causes", 3))
-    assert normalize_abort_reason("(only an aside)") == "no reason was given"
 
 
 def test_long_trial_uses_longer_steps() -> None:

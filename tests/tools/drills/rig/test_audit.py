@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import pytest
 
+from raftcoord.errors import AbortCause
 from raftcoord.tools.drills.rig.audit import (
     UNDECIDED,
     VIOLATIONS_SHOWN_MAX,
@@ -14,6 +15,7 @@ from raftcoord.tools.drills.rig.audit import (
     LedgerRow,
     Payment,
     audit,
+    count_aborts,
 )
 from raftcoord.tools.drills.rig.client_history import Told
 from raftcoord.tools.drills.rig.orders import (
@@ -91,6 +93,14 @@ def test_consistent_evidence_passes_audit(case: Case) -> None:
         "opening_cents": 2000,
         "closing_cents": 2000,
     }
+
+
+def test_aborts_are_counted_once_by_cause(case: Case) -> None:
+    lost = {TxId.new(): LedgerRow(ABORTED, cause=AbortCause.NO_ANSWER, reason=f"bank {n} is slow") for n in range(2)}
+    for rows in case.ledgers.values():
+        rows |= lost | {case.refused: LedgerRow(ABORTED, cause=AbortCause.VOTED_NO, reason="no money")}
+    case.ledgers["n3"][case.refused] = UNDECIDED
+    assert count_aborts(case.ledgers) == [("no-answer", 2, "bank 0 is slow"), ("voted-no", 1, "no money")]
 
 
 def test_audit_detects_outcome_lost_on_one_node(case: Case) -> None:

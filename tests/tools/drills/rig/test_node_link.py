@@ -50,7 +50,7 @@ class FakeNode:
             case "node":
                 conn.reply(request_id, {"role": "leader", "term": 4, "leader": "n1"})
             case "show":
-                row = {"state": 1, "outstanding": ["bank-aa"], "term": 3, "index": 9}
+                row = {"state": 1, "outstanding": ["bank-aa"], "term": 3, "index": 9, "reason": ""}
                 conn.reply(request_id, row if params[0] == KNOWN else None)
             case "status":
                 conn.reply(request_id, [2, "", "", 4, 20])
