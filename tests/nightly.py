@@ -48,6 +48,7 @@ TRACED_DRIVERS: Final = ("sqlite3", "psycopg", "psycopg2", "pymysql", "mysqlclie
 SILENCE: Final = "tests/judges/networks/silence"
 REPLICATED: Final = "tests/judges/participants/replicated"
 STORE_EVENTS: Final = "tests/judges/participants/store_events"
+CHARGES: Final = "tests/judges/charges"
 STORIES: Final = "tests.judges.steps"
 SERVICE_STORIES: Final = "tests.judges.services"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
@@ -368,7 +369,9 @@ def stores(night: Night) -> None:
 def tests(night: Night) -> None:
     """All other tests marked nightly pass, and Kubernetes accepts the manifests; coverage is measured."""
     silence(night)
-    others = [f"--ignore={path}" for path in (*DATABASES, SILENCE, REPLICATED, STORE_EVENTS, "tests/judges/fuzz")]
+    night.tests("tests", "-m", "nightly", "-n", "0", "-s", CHARGES)  # a worker would not print the tables
+    elsewhere = (*DATABASES, SILENCE, CHARGES, REPLICATED, STORE_EVENTS, "tests/judges/fuzz")
+    others = [f"--ignore={path}" for path in elsewhere]
     night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--real-starts", *others)
     schemas = night.with_packages("kubernetes-validate")
     night.tests("tests", "tests/deploy", PYTHONPATH=schemas)
