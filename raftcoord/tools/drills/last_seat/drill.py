@@ -1,13 +1,15 @@
 """A drill that checks the outcomes that callers of keyed submits and sagas receive when seats are scarce.
 
-In each round, two callers submit the same bookings, and one process is killed. An audit of the data would miss a
-false refusal or an early return, because neither leaves wrong data.
+In each round, two callers submit the same bookings, and one process is killed. That causes no retry, so one round
+aborts the transactions instead. An audit of the data would miss a false refusal or an early return, because neither
+leaves wrong data.
 """
 
 import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from raftcoord._internal.concurrency.loops import wait_until
@@ -41,8 +43,8 @@ _ROUTING: Final = (LEADER, LEADER, ANY, ANY)
 
 
 def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the drill. Unless ``options`` limits the rounds, each kind of kill happens at least once."""
-    plan = ClusterPlan(options.nodes, options.seed, clients=0, node_module=options.node_module)
+    """Run the drill. Unless ``options`` limits the rounds, each kind of fault happens at least once."""
+    plan = ClusterPlan(options.nodes, options.seed, clients=1, node_module=options.node_module)
     return run_trial(plan, on_event, lambda trial: _LastSeatTrial(trial, options).run())
 
 
@@ -80,8 +82,22 @@ async def _kill_caller(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep(f"{name} started again, and repeats its bookings")
 
 
-_KILLS: Final = tuple(itertools.product((RESERVED, SOLD), (kill_leader, _kill_participant, _kill_caller)))
-"""Each kill happens when a seat of the round's last submit reaches the given state."""
+async def _abort_attempts(txids: Sequence[TxId], cluster: DrillCluster) -> FaultSteps:
+    await asyncio.gather(*(cluster.clients[0].resolve(txid, timeout=callers.TIMEOUT_S) for txid in txids))
+    yield FaultStep("the undecided attempts are aborted")
+    yield FaultStep("the callers retry them")
+
+
+_FAULTS: Final[tuple[tuple[str, FaultAction | None], ...]] = (
+    (RESERVED, kill_leader),
+    (RESERVED, None),
+    (RESERVED, _kill_participant),
+    (RESERVED, _kill_caller),
+    (SOLD, kill_leader),
+    (SOLD, _kill_participant),
+    (SOLD, _kill_caller),
+)
+"""Each happens when a seat of the round's last submit reaches the given state. None stands for ``_abort_attempts``."""
 
 
 class _LastSeatTrial:
@@ -126,13 +142,13 @@ class _LastSeatTrial:
         trial = self._trial
         rounds = self._options.rounds
         until_s = trial.now_s() + (self._options.duration_s or DURATION_S)
-        for number, (state, act) in enumerate(itertools.cycle(_KILLS), 1):
+        for number, (state, act) in enumerate(itertools.cycle(_FAULTS), 1):
             await self._run_round(number, state, act)
-            is_over = number >= rounds if rounds else number >= len(_KILLS) and trial.now_s() >= until_s
+            is_over = number >= rounds if rounds else number >= len(_FAULTS) and trial.now_s() >= until_s
             if is_over or trial.interrupted or trial.broken:
                 return
 
-    async def _run_round(self, number: int, state: str, act: FaultAction) -> None:
+    async def _run_round(self, number: int, state: str, act: FaultAction | None) -> None:
         trial = self._trial
         cluster = self._cluster
         bookings = callers.plan_bookings(number)
@@ -145,7 +161,8 @@ class _LastSeatTrial:
 
         last = [booking for booking in bookings if not booking.is_saga][-1:]
         await wait_until(lambda: self._has_seat(last, state) or self._have_callers_exited(), _ROUND_TIMEOUT_S)
-        fault = await trial.inject(act)
+        first_attempts = [txid_for(booking.key, created_ms) for booking in bookings]
+        fault = await trial.inject(act or partial(_abort_attempts, first_attempts))
         await trial.sleep(cluster.rng.uniform(*_DOWN_S))
         if not await trial.heal(fault):
             return
