@@ -25,7 +25,7 @@ from raftcoord.client.transport.leader import ANY
 from raftcoord.config import Config
 from raftcoord.databases.protocols import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.errors import ConfigError, InDoubt, RaftcoordError, Unavailable
+from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.processes.certificates import enable_tls, ensure_certificates
 from raftcoord.processes.commands import NODE, python
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
@@ -41,7 +41,7 @@ from raftcoord.tools.drills.rig.network import BreakableNetwork
 from raftcoord.tools.drills.rig.node_link import create_links, fetch_statuses, is_active_member, wait_for_leader
 from raftcoord.tools.drills.rig.orders import OpeningBalances, Order
 from raftcoord.tools.drills.rig.user_nodes import UserNodes
-from raftcoord.types import Branch, NodeName, State, TxId, Verdict
+from raftcoord.types import Branch, NodeName, TxId, Verdict
 
 RESOLVER: Final = "resolver"
 
@@ -532,23 +532,6 @@ class DrillCluster:
         """Submit a transaction with a long timeout through each client. Any node with a majority aborts it."""
         probes = (client.submit({"no-such-participant": None}, timeout=120) for client in self.clients)
         await asyncio.gather(*probes, return_exceptions=True)
-
-    async def resolve_outcome(self, txid: TxId) -> State:
-        """Resolve ``txid`` through any running node. Raises Unavailable after READY_TIMEOUT_S."""
-
-        async def try_resolve() -> list[State]:  # a list, because ABORTED is false and would not end the wait
-            for name in self.up:
-                with contextlib.suppress(Unavailable, InDoubt):
-                    params = [txid, round(1000 * DECIDE_TIMEOUT_S)]
-                    state, *_ = await self.links[NodeName(name)].request(
-                        "resolve", params, timeout_s=2 * DECIDE_TIMEOUT_S
-                    )
-                    return [State(state)]
-            return []
-
-        if not (found := await wait_until(try_resolve, READY_TIMEOUT_S)):
-            raise Unavailable(f"no node has an outcome for transaction {txid}")
-        return found[0]
 
     async def count_prepared(self) -> int | None:
         """Return the number of prepared branches, or None if a database or a user's participant is unreachable."""

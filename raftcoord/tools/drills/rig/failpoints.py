@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftcoord.storage.journal import JournalDisk
-from raftcoord.types import State, TxId
+from raftcoord.types import TxId
 
 MODULE: Final = "raftcoord.tools.drills.rig.failpoint_node"
 _CLAIM_FILE: Final = "point.json"
@@ -31,12 +31,9 @@ class NodeCrashPoint(enum.StrEnum):
     ACKNOWLEDGED = "after a branch has committed, before that is recorded"
 
     @property
-    def expected_outcome(self) -> State:
-        """The outcome that a transaction must have if its coordinator crashes at this point.
-
-        Only the coordinator can propose COMMIT, so a crash before the proposal must lead to an abort.
-        """
-        return State.ABORTED if self in (NodeCrashPoint.SUBMITTED, NodeCrashPoint.VOTED) else State.COMMITTED
+    def is_after_commit(self) -> bool:
+        """Whether COMMIT is recorded at this point. Before that, the caller sends the transaction to another node."""
+        return self not in (NodeCrashPoint.SUBMITTED, NodeCrashPoint.VOTED)
 
 
 class FailpointConfig(NamedTuple):

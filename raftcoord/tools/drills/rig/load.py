@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from typing import Any, Final, Protocol
 
 from raftcoord._internal.backoff import backoff
+from raftcoord.api.fields import DECIDED
 from raftcoord.errors import Aborted, InDoubt, Overloaded, TxidUsed, Unavailable
 from raftcoord.tools.drills.rig.client_history import History, Told
 from raftcoord.tools.drills.rig.orders import Order
@@ -30,7 +31,7 @@ _RESOLVE_CONCURRENCY: Final = 32
 class LoadClient(Protocol):
     """The methods of ``raftcoord.AsyncClient`` that the load calls."""
 
-    async def submit(self, payloads: Mapping[str, Payload], *, txid: TxId, timeout: float) -> Outcome: ...
+    async def submit(self, payloads: Mapping[str, Payload], *, txid: TxId, timeout: float, wait: str) -> Outcome: ...
 
     async def resolve(self, txid: TxId, *, timeout: float) -> Answer: ...
 
@@ -162,7 +163,10 @@ class LoadGenerator:
         called_s = now_s()
         response = Told(txid, client, "submit", called_s, called_s, "known", None)
         try:
-            outcome = await self._clients[client].submit(order.payloads(), txid=txid, timeout=SUBMIT_TIMEOUT_S)
+            # The earliest response is the hardest to keep, because no bank may have the outcome yet.
+            outcome = await self._clients[client].submit(
+                order.payloads(), txid=txid, timeout=SUBMIT_TIMEOUT_S, wait=DECIDED
+            )
         except Aborted as aborted:
             response = response._replace(state=State.ABORTED, reason=aborted.reason)
         except (Unavailable, Overloaded) as refused:

@@ -149,5 +149,5 @@ def test_fsync_delay_is_applied(
     assert slept == [0.1]
 
 
-def test_each_crash_point_has_expected_outcome() -> None:
-    assert [point.expected_outcome for point in NodeCrashPoint] == [State.ABORTED] * 2 + [State.COMMITTED] * 3
+def test_last_three_crash_points_follow_the_commit() -> None:
+    assert [point.is_after_commit for point in NodeCrashPoint] == [False] * 2 + [True] * 3

@@ -26,7 +26,7 @@ class ScriptedClient:
         self.resolved: list[TxId] = []
         self.unreachable = 0
 
-    async def submit(self, payloads: Mapping[str, Payload], *, txid: TxId, timeout: float) -> Outcome:
+    async def submit(self, payloads: Mapping[str, Payload], *, txid: TxId, timeout: float, wait: str) -> Outcome:
         self.submitted.append(txid)
         await asyncio.sleep(0)
         match self.script.pop(0) if self.script else "commit":
