@@ -206,6 +206,18 @@ def test_frozen_peer_has_no_clock_offset(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
+def test_follower_of_five_knows_every_clock(tmp_path: Path) -> None:
+    """It needs a majority of them to bind a key."""
+
+    async def test(cluster: Cluster) -> None:
+        await cluster.leader()
+        follower = cluster.nodes[(await cluster.followers())[0]]
+        await async_until(lambda: None not in follower.status.clock_offsets().values(), "all clocks to be heard")
+        assert len(follower.status.clock_offsets()) == 4
+
+    run(tmp_path, test, nodes=5)
+
+
 def test_leader_clock_jump_shifts_all_offsets(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         node = cluster.nodes[await cluster.leader()]

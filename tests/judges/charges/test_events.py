@@ -75,7 +75,6 @@ class TestOnPostgresql:
         table.add(event.name, column, str(result))
         check(result, event)
 
-    @pytest.mark.xfail(strict=True, reason="a follower knows only its own clock and the leader's, which is two of five")
     def test_each_node_accepts_a_key_without_a_time(self, shop: Shop) -> None:
         part = {"order": 0, "actions": ["work"]}
         responses = shop.post_to_each_node("saga", lambda node: {"steps": [{"orders": part}], "key": f"through {node}"})
