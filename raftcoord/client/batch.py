@@ -24,7 +24,7 @@ from typing import Any, Final, Protocol
 from raftcoord.api import fields
 from raftcoord.client.batch_window import BatchWindow, Slot
 from raftcoord.client.locks import ClientLocks
-from raftcoord.client.transport.attempts import Executor, find_remote_step
+from raftcoord.client.transport.attempts import Executor, may_call_service
 from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.deadlines import SAGA_TIMEOUT_S, validate_attempts
 from raftcoord.client.txn.locks import LockOwner
@@ -209,7 +209,9 @@ class BatchSubmitter:
                 # its slot, so that no item starts before they have finished.
                 is_released = await self._release(timed_out, payloads, slot.size * self._timeout)
                 self._may_have_outcomes_queued = False
-                if is_alone or not is_released or not repeats or await self._may_call_service(payloads):
+                if is_alone or not is_released or not repeats:
+                    return result
+                if await may_call_service(self._get_executor(), _list_participants(payloads)):
                     return result
                 repeats -= 1
                 if slot.size > 1:  # otherwise the queue is empty now, so the item keeps its slot
@@ -254,13 +256,6 @@ class BatchSubmitter:
         if unreleased is not None:
             self._hung.add(unreleased)
         return unreleased is None
-
-    async def _may_call_service(self, payloads: Submittable) -> bool:
-        try:
-            step = await find_remote_step(self._get_executor(), _list_participants(payloads), self._timeout)
-        except RaftcoordError:
-            return True
-        return step is not None
 
 
 def _list_participants(payloads: Submittable) -> list[str]:

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.fields import to_milliseconds, validate_seconds
+from raftcoord.client.transport.attempts import may_call_service
 from raftcoord.client.transport.cluster_requests import clamp_timeout
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.abort_reason import AbortReason
@@ -92,6 +93,11 @@ class ParticipantCalls:
     def list_unreleased(self) -> tuple[str, ...]:
         """Return the unfinished participants that will not receive the outcome automatically."""
         return tuple(name for name in self.list_unfinished() if not self.are_named or name in self._rolled_back)
+
+    async def may_have_called_service(self) -> bool:
+        """Return whether a RemoteStep may have done its work. Call it after the participants have applied the abort."""
+        names = (*self.names, *self._rolled_back)
+        return bool(names) and await self._requests.send(lambda executor: may_call_service(executor, names))
 
     def abort_if_vote_missing(self) -> None:
         """Mark the transaction rollback-only if a call was interrupted or is still waiting for its vote."""

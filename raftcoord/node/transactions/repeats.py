@@ -54,6 +54,7 @@ class CompletionWait:
         timers = self._delivery.timers
         if not self.is_complete and timers.time() < self._deadline and not self._caller.gone:
             self._deliver_next()
+            self._delivery.completion.flush()
             timers.call_after(_POLL_MS, self.poll)
         else:
             still_open = self._delivery.replica.ledger.open_decision(self._txid)

@@ -7,11 +7,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from raftcoord import AbortCause, AsyncClient, TxId, Unavailable, VoteKind, limits
+from raftcoord import AbortCause, Aborted, AsyncClient, TxId, Unavailable, VoteKind, limits
 from raftcoord._internal.enclosures import Enclosure, enclose, separately
 from raftcoord.api.messages.voters import UNCERTAIN_AGE, VOTE_AGES
+from raftcoord.node.access.callers import RepeatWait
 from raftcoord.node.participants.failover import STEP_TRIES_MAX, UNKNOWN_VOTES_MAX
 from raftcoord.node.participants.waits import ABANDONED_S
+from raftcoord.node.rpc.caller import RpcCaller
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import Verdict
@@ -162,13 +164,26 @@ async def test_submit_gives_remote_step_one_txid_by_default(is_remote: bool, att
             assert len(set(shop.list_keys())) == calls * keys
 
 
+@pytest.mark.parametrize(("vote", "options", "keys"), [(FAILED, {}, 1), (FAILED, {"attempts": 3}, 3), (BUSY, {}, 5)])
+async def test_run_calls_service_in_one_attempt_by_default(vote: Any, options: dict[str, int], keys: int) -> None:
+    async with open_shop(prepare=vote) as shop:
+        shop.first.node.sessions.remote_steps.add("payment")
+
+        async def pay(tx: Any) -> None:
+            await tx.call("payment", 950)
+
+        with pytest.raises((Aborted, Unavailable)):
+            await shop.client.run(pay, **options)
+        assert len(set(shop.list_keys())) == keys
+
+
 async def test_broken_lock_gives_remote_step_no_second_txid() -> None:
     async with open_shop(prepare=in_turn(SILENCE, YES)) as shop:
         shop.first.node.sessions.remote_steps.add("payment")
         running = shop.order("submit", key="order 1", locks=["job"])
         await async_until(lambda: shop.payment.silent)
         await shop.client.admin.break_lock("job", "ann", "stuck")
-        with pytest.raises(Unavailable, match="would call the service of 'payment' again"):
+        with pytest.raises(Unavailable, match="gives a RemoteStep only one attempt"):
             await running
         assert len(shop.list_keys()) == 1
 
@@ -201,6 +216,17 @@ async def test_prepare_waits_for_participant_that_restarts(method: str) -> None:
         assert shop.list_keys() == [outcome.txid] * 2
 
 
+async def test_tries_outlast_the_call_of_a_lost_instance() -> None:
+    """The provider refuses the key while its first call runs."""
+    async with open_shop(prepare=in_turn(SILENCE, FAILED)) as shop:
+        running = shop.order("saga")
+        await async_until(lambda: shop.payment.silent)
+        await shop.restart_payment(0.1)
+        await asyncio.sleep(6)
+        shop.payment.script["prepare"] = YES
+        assert await running
+
+
 @both_methods
 async def test_nothing_is_reserved_before_all_participants_are_connected(method: str) -> None:
     async with open_shop() as shop:
@@ -230,6 +256,16 @@ async def test_new_transactions_fail_fast_in_long_outage() -> None:
         began = now()
         assert (await shop.order("saga")).cause is AbortCause.NOT_CONNECTED
         assert now() - began < 1.5
+
+
+async def test_waits_for_restart_take_a_quarter_of_the_http_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RpcCaller, "repeat_wait", RepeatWait.IN_NODE)  # as for a caller of the HTTP port
+    async with open_shop() as shop:
+        restart = asyncio.create_task(shop.restart_payment(3))
+        await asyncio.sleep(0.1)
+        outcomes = await asyncio.gather(*(shop.order("saga") for _ in range(limits.HTTP_OPERATIONS_MAX)))
+        await restart
+        assert sum(map(bool, outcomes)) == limits.HTTP_OPERATIONS_MAX // 4
 
 
 async def test_payload_that_keeps_crashing_its_participant_is_given_up() -> None:
