@@ -110,10 +110,10 @@ def failing_server(statuses: list[int | None], certificate: Path | None = None) 
 def run_manuals_curl(directory: Path, url: object, options: str = "") -> tuple[int, str]:
     """Return the status and the response that the manual's commands print."""
     (directory / ".curlrc").write_text(options)
-    script = block("sh submit with a key").replace("localhost:7601", str(url))
+    script = re.sub(r"localhost:760\d", str(url), block("sh submit with a key"))
     environment = {**os.environ, "CURL_HOME": str(directory), "no_proxy": "*"}
     output = subprocess.check_output(["sh", "-ec", script], cwd=directory, env=environment, text=True, timeout=120)
-    status, _, response = output.partition("\n")
+    response, status = output.rsplit(maxsplit=1)
     return int(status), response
 
 

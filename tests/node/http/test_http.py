@@ -114,7 +114,7 @@ async def test_curl_examples_run_as_written(tmp_path: Path) -> None:
     async with served_over_http() as world, asyncio.timeout(PATIENCE_S):
 
         async def paste(commands: str) -> asyncio.subprocess.Process:
-            script = commands.replace("localhost:7601", f"127.0.0.1:{world.port.port}")
+            script = re.sub(r"localhost:760\d", f"127.0.0.1:{world.port.port}", commands)
             return await asyncio.create_subprocess_shell(script, stdout=asyncio.subprocess.PIPE, env=env, cwd=tmp_path)
 
         world.served.clock.ms = TxId.new().ms + PATIENCE_S * 1000  # frozen, and the txid must not be ahead of it
@@ -130,6 +130,24 @@ async def test_curl_examples_run_as_written(tmp_path: Path) -> None:
         finally:
             watcher.kill()
             await watcher.communicate()
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="NOT TESTED: curl is missing")
+async def test_curl_example_leaves_a_dead_node_and_stops_at_a_temporary_abort() -> None:
+    async with served_over_http() as world, asyncio.timeout(PATIENCE_S):
+        await Bank("bank-a").join(world.served)
+        step = await Bank("bank-b", prepare=RpcError("overloaded", "too many requests")).join(world.served)
+        world.served.node.sessions.remote_steps.add("bank-b")
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1") as dead:
+            script = block("sh submit with a key")
+            script = script.replace("localhost:7601", f"127.0.0.1:{dead.sockets[0].getsockname()[1]}")
+            script = re.sub(r"localhost:760[23]\b", f"127.0.0.1:{world.port.port}", script)
+            env = {**os.environ, "no_proxy": "*"}
+            shell = await asyncio.create_subprocess_shell(script, stdout=asyncio.subprocess.PIPE, env=env)
+            shown, _ = await shell.communicate()
+        response, status = shown.rsplit(maxsplit=1)
+        assert (status, json.loads(response)["outcome"]["state"]) == (b"503", "ABORTED")
+        assert len({txid for method, txid in step.heard if method == "prepare"}) == 1
 
 
 async def test_forgotten_txid_returns_410() -> None:

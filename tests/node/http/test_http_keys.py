@@ -149,6 +149,31 @@ async def test_saga_and_remote_step_get_one_txid_in_a_call_by_default(
             assert len(set(list_prepares(shop.bank))) == calls * txids
 
 
+@pytest.mark.parametrize("operation", ["submit", "saga"])
+async def test_503_has_an_outcome_only_after_a_temporary_abort(operation: str) -> None:
+    async with open_shop() as shop:
+        shop.bank.script["prepare"] = BUSY
+        for attempt in (0, 1):
+            aborted = await shop.post(operation, attempts=1, results=True)
+            assert summarize(aborted) == (503, "unavailable")
+            outcome = aborted.json()["outcome"]
+            assert (outcome["state"], outcome["txid"]) == ("ABORTED", str(txid_for(**KEY, attempt=attempt)))
+        shop.served.consensus.is_isolated = True
+        isolated = await shop.post(operation)
+        assert (summarize(isolated), "outcome" in isolated.json()) == ((503, "unavailable"), False)
+
+
+async def test_503_has_the_outcome_if_the_node_is_isolated_after_the_abort() -> None:
+    async with open_shop() as shop:
+        shop.seats.script["abort"] = SILENCE
+        shop.bank.script["prepare"] = BUSY
+        call = asyncio.ensure_future(shop.post("saga", wait="completed"))
+        await async_until(lambda: shop.seats.silent)
+        shop.served.consensus.is_isolated = True
+        shop.seats.speak(True)
+        assert (summarize(await call), (await call).json()["outcome"]["state"]) == ((503, "unavailable"), "ABORTED")
+
+
 async def test_key_that_a_client_sent_with_the_wire_form_is_the_same_request_with_references() -> None:
     async with open_shop() as shop:
         shop.seats.script["prepare"] = [*YES, {"price": 60}]
