@@ -97,6 +97,17 @@ def test_drills_find_a_function_that_does_nothing(line: str) -> None:
     assert output.count("BROKEN") >= 2
 
 
+@pytest.mark.cluster
+@pytest.mark.nightly
+def test_drill_finds_an_extra_charge_that_was_voided() -> None:
+    capture = "provider.capture(str(txid))"
+    extra = f"{capture}; provider.authorize(f'{{txid}}-2', 'alice', 1); provider.void(f'{{txid}}-2')"
+    Path("services.py").write_text(FILES["services.py"].replace(capture, extra))
+    code, output = run("raftcoord drill run kill-leader --workload drill.py --duration 3")
+    assert code == 6, output
+    assert "len(keys) + len(failures)" in output
+
+
 def test_services_run_on_postgresql(postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch) -> None:
     code = FILES["services.py"].replace("?", "%s").replace("INTEGER PRIMARY KEY", "SERIAL PRIMARY KEY")
     load("provider", FILES["provider.py"], monkeypatch)
