@@ -183,7 +183,7 @@ async def test_broken_lock_gives_remote_step_no_second_txid() -> None:
         running = shop.order("submit", key="order 1", locks=["job"])
         await async_until(lambda: shop.payment.silent)
         await shop.client.admin.break_lock("job", "ann", "stuck")
-        with pytest.raises(Unavailable, match="gives a RemoteStep only one attempt"):
+        with pytest.raises(Unavailable, match=r"gives a RemoteStep only one attempt.* calls each service again"):
             await running
         assert len(shop.list_keys()) == 1
 
