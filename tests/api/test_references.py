@@ -149,13 +149,14 @@ def test_json_declares_a_reference_next_to_the_steps(payload: Any, pointer: str,
         ({"references": {"": "stock"}}, "begin it with a slash"),
         ({"references": {"orders/cents": "stock"}}, "begin it with a slash"),
         ({"references": {"/nobody": "stock"}}, "a participant of this request"),
-        ({"references": {"/orders/absent/cents": "stock"}}, "no object or list item for 'cents'"),
+        ({"references": {"/orders/absent/cents": "stock"}}, "no object or list item for 'absent'"),
         ({"references": {"/orders/lines/1": "stock"}}, "no object or list item for '1'"),
         ({"references": {"/orders/lines/-1": "stock"}}, "no object or list item for '-1'"),
-        ({"references": {"/orders/a": "stock", "/orders/a/b": "stock"}}, "no object or list item for 'b'"),
+        ({"references": {"/orders/a": "stock", "/orders/a/b": "stock"}}, "no object or list item for 'a'"),
         ({"references": {"/orders/lines/0": "stock"}}, "has a value there"),
         ({"references": {"/orders/$result": "stock"}}, "reserved in a saga"),
         ({"references": {"/orders/cents": "orders.total"}}, "not a result of an earlier step"),
+        ({"references": {"/orders/cents": "stock/cents"}}, "write STEP.FIELD, where STEP is one of: stock"),
         ({"references": {"/orders/cents": "fencing_token"}}, "a transaction with locks"),
         ({"references": {}, "steps": {"stock": 1}}, "an object has no order"),
         ({"references": {}, "steps": 7}, "is not a mapping"),
@@ -175,7 +176,7 @@ def test_json_declares_the_fencing_token_only_with_locks() -> None:
     references = {"/a/token": "fencing_token"}
     assert build({}, references=references, locks=["x"]) == {"a": {"token": TOKEN}}
     assert build([TOKEN, PRICE], references=None, locks=[]) == {"a": [TOKEN, PRICE]}
-    with pytest.raises(LocalProtocolError, match="only a payload of a transaction with locks"):
+    with pytest.raises(LocalProtocolError, match=r"refers to the fencing token.* add `locks`"):
         build({}, references=references)
     with pytest.raises(LocalProtocolError, match='"/a/FIELD": "fencing_token"'):
         build([TOKEN], locks=["x"])

@@ -343,7 +343,7 @@ class _ExplanationBuilder:
         since = f" for {format_duration(trace.now_ms - submitted.first_ms)}" if submitted else ""
         if waits_for := progress.get("waits_for"):
             yield (
-                f"Not decided yet: {trace.node} has run it{since} and waits: {waits_for}. "
+                f"Not decided yet: {trace.node} has run it{since} and waits for {waits_for}. "
                 "It has not asked any participant for a vote yet."
             )
             return

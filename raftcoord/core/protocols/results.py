@@ -64,10 +64,10 @@ def check_references(steps: Mapping[str, Payload]) -> None:
     for step, payload in steps.items():
         for reference in _iter_references(payload):
             if not isinstance(reference, str) or reference.partition(".")[0] not in earlier:
-                there = f"name one of {', '.join(earlier)}" if earlier else "the first step has none before it"
+                advice = f"write STEP.FIELD, where STEP is one of: {', '.join(earlier)}"
                 raise LocalProtocolError(
                     f"the payload for {step!r} refers to {str(reference)[:_EXCERPT_MAX]!r}, which is not a result of "
-                    f"an earlier step: {there}"
+                    f"an earlier step; {advice if earlier else 'the first step has none before it'}"
                 )
         earlier.append(step)
 

@@ -33,6 +33,7 @@ def test_running_transaction_shows_progress_and_no_decision(config: Config, clie
         try:
             until(lambda: "-seat" in client.admin.show(txid)["running"]["waits_for"], "the submit waits for the lock")
             shown = Shell(config).run("txn", "show", str(txid)).stdout
+            explained = Shell(config).run("txn", "why", str(txid)).stdout
         finally:
             client.resolve(txid)
     fields = {line[:12].strip(): line[14:] for line in shown.splitlines()}
@@ -40,6 +41,7 @@ def test_running_transaction_shows_progress_and_no_decision(config: Config, clie
     assert fields["decided"] == "not yet"
     assert fields["running"] == "new"
     assert "shown-seat" in fields["waits for"]
+    assert "and waits for its locks (shown-seat is held by" in explained
     assert "{" not in shown
     assert "already decided" not in shown
 
