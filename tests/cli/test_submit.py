@@ -57,7 +57,7 @@ def test_wait_is_explained_on_terminal_only(
     tmp_path: Path, node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord_cli.submit._NOTICE_DELAY_S", 0, raising=False)
-    assert submit(tmp_path, node).stderr == ""
+    assert submit(tmp_path, node, "--wait=decided").stderr == ""
     node.answers["submit"] = SILENCE
     ours, theirs = os.openpty()
     with subprocess.Popen([*PROGRAM, "submit", "pay.json"], cwd=tmp_path, stderr=theirs) as process:

@@ -164,7 +164,7 @@ def test_repeat_is_advised_only_for_keys_newer_than_forgotten_ones(
     tmp_path: Path, node: ScriptedNode, later_ms: int
 ) -> None:
     answers = {"wait": RpcError(OVERLOADED, "too much"), "old": RpcError(BAD_REQUEST, "too old", {"forgotten": True})}
-    node.answers["bind_key"] = lambda method, params: [params[2], True, None, None]
+    node.answers["bind_key"] = lambda method, params: [params[2], True, None, None, True]
     node.answers["submit"] = lambda method, params: answers[params[1]["bank-a"]]
     lines = [
         json.dumps({"key": key, "created_ms": 1_700_000_000_000 + offset_ms, "branches": {"bank-a": key}})

@@ -71,7 +71,7 @@ def test_branches_are_finished_once_with_their_payload_and_result(
             assert not seats.prepared()
         confirm = ["confirm", branches["commits"]["payload"], branches["commits"]["result"]]
         cancel = ["cancel", branches["aborts"]["payload"], branches["aborts"]["result"]]
-        assert seats.calls == ([confirm, cancel] if name == "participant" else [cancel])
+        assert seats.calls == ([cancel] if name == "database-step" else [confirm, cancel])
 
 
 @pytest.mark.parametrize("commit", list_commits("work"))

@@ -68,7 +68,7 @@ class Event(NamedTuple):
     disturb: Callable[[Shop], None] | None = None
     has_key: bool = True
     payment_instances: int = 1
-    http_timeout: float = 40.0
+    http_timeout: float = 15.0
 
 
 class Result(NamedTuple):
