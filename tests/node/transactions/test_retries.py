@@ -383,7 +383,7 @@ async def test_call_does_not_return_to_isolated_node() -> None:
         assert await running
 
 
-async def test_request_that_kills_each_node_is_given_up() -> None:
+async def test_submit_outlasts_the_death_of_several_nodes() -> None:
     clock = Clock()
     clock.ms = TxId.new().ms + 20_000
     async with serving(log := Log("n1", "n2", "n3", "n4", "n5"), clock=clock) as nodes:
@@ -391,6 +391,8 @@ async def test_request_that_kills_each_node_is_given_up() -> None:
         kills = []
 
         def kill(txid: TxId) -> Any:
+            if len(alive) == 1:
+                return YES
             node = next(each for each in alive if txid in each.node.transactions.running)
             alive.remove(node)
             log.lead(alive[0].consensus)
@@ -400,7 +402,7 @@ async def test_request_that_kills_each_node_is_given_up() -> None:
         await Bank("payment", prepare=kill).join(*nodes)
         addresses = [f"127.0.0.1:{each.node.client_port}" for each in nodes]
         async with AsyncClient.from_addresses(addresses, prefer="any") as client:
-            assert not await client.submit({"payment": 1})
+            assert await client.submit({"payment": 1})
         assert len(kills) == 4
 
 

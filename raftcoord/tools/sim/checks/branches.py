@@ -12,6 +12,7 @@ from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.locks import Expire
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import DIGESTS_VERSION
+from raftcoord.errors import AbortCause
 from raftcoord.participants.interface import Abort, AlreadyCommitted, Commit, NotPrepared, Prepare, Reply, Request
 from raftcoord.telemetry.events import Observers
 from raftcoord.tools.sim.checks.models import LocksModel, ModelDecision, VersionModel
@@ -109,6 +110,8 @@ class BranchChecker(DurabilityChecker):
         if self.runs[txid] > 1:
             own = self._asked_by.get(txid, {}).get(name, ())
             asked = {bank for bank in asked if bank in own and (txid, bank) not in self._released}
+            if command.cause == AbortCause.UNAVAILABLE:  # a stopping worker returns a request without a vote
+                asked.discard(command.branch)
         named_by_the_ledger = self.ledger_model[LocksModel].possibly_prepared(txid)
         left = asked - set(command.branches) - named_by_the_ledger
         self.require(

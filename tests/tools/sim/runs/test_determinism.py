@@ -104,9 +104,9 @@ def test_observer_receives_all_events_without_changing_run() -> None:
         seen[type(event.event if isinstance(event, AtNode) else event).__name__] += 1
         raise RuntimeError("of the observer")
 
-    simulation = Simulation(9, settings)
+    simulation = Simulation(12, settings)
     simulation.observe(see)
-    assert told(simulation.run()) == told(Simulation(9, settings).run())
+    assert told(simulation.run()) == told(Simulation(12, settings).run())
     shown = (
         Began,
         Noted,
