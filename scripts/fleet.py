@@ -160,9 +160,10 @@ class Host:
         payloads = dict.fromkeys(PARTICIPANTS, 1)
         try:
             if isinstance(client, AsyncClient):
-                outcome = await client.submit(payloads, attempts=5)
+                outcome = await client.submit(payloads, attempts=5, wait="decided")
             else:
-                outcome = await asyncio.wrap_future(self._threads.submit(client.submit, payloads, attempts=5))
+                call = self._threads.submit(client.submit, payloads, attempts=5, wait="decided")
+                outcome = await asyncio.wrap_future(call)
         except RaftcoordError as error:
             self._failures[type(error).__name__] += 1
             return
