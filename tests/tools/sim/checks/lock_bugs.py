@@ -145,7 +145,7 @@ TRANSACTIONS: dict[str, tuple[int, Plant]] = {
             (LocksModel, "_is_transaction", lambda self, lease: False),
         ),
     ),
-    "what is decided takes locks": (5, replacing((LockTable, "_can_add_ticket", _allow_decided_transaction))),
+    "what is decided takes locks": (82, replacing((LockTable, "_can_add_ticket", _allow_decided_transaction))),
 }
 """Each bug with a seed that finds it.
 
