@@ -103,7 +103,8 @@ def test_docstring_example_runs(
     with closing(sqlite3.connect(directory / "shop")) as shop, closing(sqlite3.connect(directory / "billing")) as other:
         buy = partial(async_buy if name.startswith("Async") else sync_buy, shop)
         names = run_example(name, cluster, shop=shop, billing=other, payment=payment, buy=buy)
-    assert all(names[each].committed for each in ("outcome", "result") if each in names)
+    outcomes = [names[each] for each in ("outcome", "result") if each in names and names[each] is not raftcoord.result]
+    assert all(each.committed for each in outcomes)
 
 
 @pytest.mark.parametrize("name", ["Client.watch", "AsyncClient.watch"])
