@@ -210,6 +210,11 @@ def finish_command(txid: TxId, branch: str) -> str:
     return f"raftcoord txn finish {txid} {branch} committed|aborted --as YOUR-NAME --why REASON"
 
 
+def release_command(name: str, txid: TxId) -> str:
+    """Return the command that lets a held branch of participant ``name`` finish."""
+    return f"raftcoord participant finish {name} {txid} --repaired|--call-again --as YOUR-NAME --why REASON"
+
+
 def not_prepared_message(state: BranchState, txid: TxId) -> str:
     """Return the NotPrepared message for a branch that cannot commit and needs an operator's attention."""
     return (

@@ -262,6 +262,10 @@ class Participant(abc.ABC):
         """Return a prepared branch's ``payload`` and ``result`` as plain values, or None if it is not prepared."""
         return None
 
+    def _release_held(self, txid: TxId, *, calls_again: bool) -> bool:
+        """Let a held branch finish at its next commit or abort. Returns False if the branch is not held."""
+        return False
+
     def _has_more_to_prune(self) -> bool:
         """Return whether the last call of ``prepared`` has left expired branches, and should be repeated soon."""
         return False
