@@ -42,7 +42,8 @@ GROUPS = {
     "Follow outcomes as a participant": "status_of_branch postponed undone",
     "List prepared branches, and read their payloads": "list_prepared read_prepared",
     "Repair transactions and keys, and acknowledge damage": (
-        "acknowledge acknowledge_all close record_outcome finish_branch rebind_keys allow_keys lower_horizon"
+        "acknowledge acknowledge_all close record_outcome finish_branch release_held rebind_keys allow_keys "
+        "lower_horizon"
     ),
     "Break locks, and read their fencing tokens": "break_lock lock_token",
     "Change nodes and participants, upgrade, and revoke certificates": (

@@ -1,10 +1,11 @@
-"""The requests with which an operator reads the prepared branches of a running participant.
+"""The requests with which an operator reads or releases the prepared branches of a running participant.
 
 The nodes store no payloads and have no passwords, so a node relays each request to one instance of the participant.
-node/participants/inspection.py and participants/worker/inspection.py implement the two sides.
+node/handlers/inspection.py and participants/worker/inspection.py implement the two sides.
 
-Each response has ``instances``, the number of instances that are connected to the node. Unless the selected one does
-not exist, it also has either that instance's result, or ``problem`` with the reason why there is none.
+A response has either the instance's result, or ``problem`` with the reason why there is none. ``is_refused`` is true
+if the instance has not started the request. The response to a read also has ``instances``, the number of instances
+that are connected to the node, and nothing else if the selected one does not exist.
 A result with ``trouble`` comes from an instance that cannot reach its store, and may lack branches.
 """
 
@@ -18,6 +19,9 @@ LIST_METHOD: Final = "list_prepared"
 
 READ_METHOD: Final = "read_prepared"
 """A node's request to an instance. The parameters are the txids."""
+
+RELEASE_METHOD: Final = "release_held"
+"""A node's request to an instance. The parameters are the txid and ``calls_again``."""
 
 ANSWER_MS: Final = 4_000
 """How long a node waits for the instance (ms)."""
@@ -48,3 +52,16 @@ class ReadPreparedRequest(NamedTuple):
     branch: Annotated[str, fields.BRANCH]
     txids: Annotated[tuple[TxId, ...], fields.TXIDS]
     instance: Annotated[int, fields.COUNT] = 0
+
+
+class ReleaseHeldRequest(NamedTuple):
+    """Let a held branch finish at the next delivery of its outcome, with or without another call of its function.
+
+    The result has ``is_released``, which is false if the branch is not held.
+    """
+
+    branch: Annotated[str, fields.PARTICIPANT]
+    txid: Annotated[TxId, fields.TXID]
+    calls_again: Annotated[bool, fields.FLAG]
+    who: Annotated[str, fields.ACTOR_NAME]
+    why: Annotated[str, fields.OPERATOR_REASON]

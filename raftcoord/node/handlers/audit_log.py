@@ -54,6 +54,14 @@ def _format_finish_branch(request: Any, _: Any, ledger: Ledger) -> str:
     return _unless_logged(what, ledger)
 
 
+def _format_release_held(request: Any, result: Any, _: Ledger) -> str:
+    choice = "to be called again" if request.calls_again else "as repaired"
+    what = f"held branch {request.branch} of {request.txid} released {choice}"
+    if "problem" in result:
+        return "" if result.get("is_refused") else f"{what}, but not confirmed"
+    return what if result.get("is_released") else ""
+
+
 def _format_replace(request: Any, result: Any, ledger: Ledger) -> str:
     what = f"state of participant {request.name} replaced: {result['before']} by {result['identity']}"
     # An entry that is older than the binding belongs to an earlier replacement between the same states.
@@ -106,6 +114,7 @@ _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str
     operations.CLOSE: _format_close,
     operations.RECORD_OUTCOME: _format_record_outcome,
     operations.FINISH_BRANCH: _format_finish_branch,
+    operations.RELEASE_HELD: _format_release_held,
     operations.CHANGE_MEMBERS: _format_member_change,
     operations.LOWER_HORIZON: _format_lower_horizon,
     operations.RAISE_VERSION: _format_raise_version,

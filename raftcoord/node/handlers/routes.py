@@ -4,6 +4,7 @@ from raftcoord.api import operations
 from raftcoord.node.access.revocations import RevocationHandlers
 from raftcoord.node.handlers.calls import ParticipantCalls
 from raftcoord.node.handlers.decisions import DecideHandler
+from raftcoord.node.handlers.inspection import InspectionRelay
 from raftcoord.node.handlers.keys import KeyHandlers
 from raftcoord.node.handlers.lookups import LookUpRelay
 from raftcoord.node.handlers.losses import LossHandlers
@@ -11,7 +12,6 @@ from raftcoord.node.handlers.operators import OperatorHandlers
 from raftcoord.node.handlers.requests import RequestHandlers
 from raftcoord.node.handlers.watches import OutcomeWatchers
 from raftcoord.node.locks.handlers import LockHandlers
-from raftcoord.node.participants.inspection import InspectionRelay
 from raftcoord.node.transactions.commit_pauses import CommitPauses
 from raftcoord.node.transactions.handoff import Handoff
 from raftcoord.node.transactions.ticket_keys import TicketKeys
@@ -73,6 +73,7 @@ def add_routes(
 
     add(operations.LIST_PREPARED, inspections.list_prepared)
     add(operations.READ_PREPARED, inspections.read_prepared)
+    add(operations.RELEASE_HELD, inspections.release_held)
 
     add(operations.REPORT_LOSS, losses.report_loss)
     add(operations.LATEST_COMMITS, losses.list_latest_commits)

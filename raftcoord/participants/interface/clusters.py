@@ -207,6 +207,10 @@ class ClusterPart(Participant):
         with self._whole.using(self._require_part()) as whole:
             return whole._read_for_operator(txid)
 
+    def _release_held(self, txid: TxId, *, calls_again: bool) -> bool:
+        with self._whole.using(self._require_part()) as whole:
+            return whole._release_held(txid, calls_again=calls_again)
+
     def _has_more_to_prune(self) -> bool:
         if self._part is None:
             return False

@@ -1,6 +1,6 @@
-"""Answers an operator's read of the prepared branches (api/messages/inspection.py).
+"""Answers an operator's read or release of the prepared branches (api/messages/inspection.py).
 
-The reads run in the participant's own thread, between two batches, so they need no further connection. An HTTP service
+They run in the participant's own thread, between two batches, so they need no further connection. An HTTP service
 or a custom participant has no method that returns a payload. Its instance keeps those of its open votes in memory.
 """
 
@@ -16,7 +16,7 @@ import msgpack
 
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.logs.sanitize import sanitize_error
-from raftcoord.api.messages.inspection import LIST_METHOD, LISTED_MAX
+from raftcoord.api.messages.inspection import ANSWER_MS, LIST_METHOD, LISTED_MAX, READ_METHOD, RELEASE_METHOD
 from raftcoord.api.messages.voters import read_txids
 from raftcoord.api.payloads import validate_result
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError
@@ -63,14 +63,18 @@ class Inspector:
         self._remembered_bytes -= len(self._remembered.pop(txid, b""))
 
     def serve(self, conn: Connection, request_id: int, method: str, params: list[Any], executor: Executor) -> None:
-        """Start a read in the participant's ``executor``, and reply when it has finished."""
+        """Start a request in the participant's ``executor``, and reply when it has finished."""
         if self._open_reads >= _OPEN_READS_MAX:
             raise Overloaded("it has not finished earlier reads, perhaps because one of its functions hangs")
         read: Callable[[], dict[str, Any]]
         if method == LIST_METHOD:
             read = partial(self._list, read_txids([each for each in params if each is not None]))
-        else:
+        elif method == READ_METHOD:
             read = partial(self._read, read_txids(params))
+        elif [type(each) for each in params] == [bytes, bool]:
+            read = partial(self._release, TxId(params[0]), params[1], monotonic() + ANSWER_MS / 1000)
+        else:
+            raise LocalProtocolError(f"{RELEASE_METHOD} takes a txid and a flag")
         loop = asyncio.get_running_loop()
 
         def reply(done: Future[dict[str, Any]]) -> None:
@@ -106,6 +110,11 @@ class Inspector:
             branches.append(branch)
         return self._add_trouble({"branches": branches})
 
+    def _release(self, txid: TxId, calls_again: bool, deadline: float) -> dict[str, Any]:
+        if monotonic() > deadline:  # the operator has received a timeout, and may have changed the data since
+            return {"problem": "it was busy for too long", "is_refused": True}
+        return {"is_released": self._participant._release_held(txid, calls_again=calls_again)}
+
     def _add_trouble(self, result: dict[str, Any]) -> dict[str, Any]:
         """Mark a result that may be outdated. During an outage, ``prepared`` can return the last known txids."""
         if not self._participant._can_return_payloads and (trouble := self._participant.state_trouble()):
@@ -125,4 +134,4 @@ def _report_errors(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         return read()
     except Exception as error:
         why = str(error) if isinstance(error, RaftcoordError) else describe(error)
-        return {"problem": f"it cannot read its store: {sanitize_error(why)}"}
+        return {"problem": f"it cannot use its store: {sanitize_error(why)}"}

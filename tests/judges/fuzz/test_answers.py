@@ -331,6 +331,7 @@ asked = st.one_of(
     st.tuples(st.just("prepare"), st.tuples(txids, payload, st.just(1000), st.booleans(), ints).map(list)),
     st.tuples(st.sampled_from([voters.VOTE_AGES, inspection.READ_METHOD]), st.lists(txids, max_size=2)),
     st.tuples(st.just(inspection.LIST_METHOD), st.tuples(st.none() | txids).map(list)),
+    st.tuples(st.just(inspection.RELEASE_METHOD), st.tuples(txids, st.booleans()).map(list)),
     st.tuples(st.just(voters.HAS_OTHERS), st.tuples(st.booleans()).map(list)),
     st.tuples(
         st.just(STORE_STATE),
@@ -381,7 +382,7 @@ async def check_reply(conn: Connection, method: str, params: list[Any]) -> None:
     if isinstance(reply, RpcError):
         event(f"{method[:8]}: {reply.code}")
         assert reply.code in (codes.BAD_REQUEST, codes.CONNECTION_LOST, "not_prepared", "already_committed")
-    elif method in (inspection.LIST_METHOD, inspection.READ_METHOD):
+    elif method in (inspection.LIST_METHOD, inspection.READ_METHOD, inspection.RELEASE_METHOD):
         assert isinstance(reply, dict)
     elif method == voters.VOTE_AGES:
         assert isinstance(reply, list)

@@ -78,6 +78,7 @@ class Branch(End):
             voters.VOTE_AGES,
             inspection.LIST_METHOD,
             inspection.READ_METHOD,
+            inspection.RELEASE_METHOD,
         )
         if answer is ...:
             conn.close("so the script says")

@@ -135,7 +135,10 @@ def test_callers_with_a_current_hello_are_served(install: Install, tmp_path: Pat
         with Client.from_config(cluster.config) as client:
             until(lambda: client.admin.node_info()["participants"] == ["bank"], "the participant is connected")
         ran = run_program(tmp_path, source, "-c", SUBMIT)
+        release = Shell(cluster.config).run("participant", "finish", "bank", str(TxId.new()), "--repaired", "--why=x")
     assert ran.stdout.split() == ["bank", "voted-no"], ran.stderr
+    assert "use the same raftcoord release" in release.stderr  # the node or the instance lacks this request
+    assert ("the branch was not released" if caller == THIS else "nothing was changed") in release.stderr
 
 
 @pytest.mark.parametrize("release", list_refused(RELEASE_0_8))

@@ -292,4 +292,4 @@ def test_participant_that_cannot_list_its_branches_is_refused_before_the_load(pr
     account = project / "account.py"
     account.write_text(account.read_text().replace("name = sys", "Account._list_for_operator = None\nname = sys"))
     code, output = run("--file", "short.yaml")
-    assert (code, "branches of participant alice: it cannot read its store" in output) == (2, True), output
+    assert (code, "branches of participant alice: it cannot use its store" in output) == (2, True), output
