@@ -5,7 +5,7 @@ the enclosures that are open at its start, and is free of them once they have cl
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -69,17 +69,17 @@ def refuse_if_nested(what: str, *, has_key: bool = False, own: Enclosure | None 
             )
 
 
-@contextmanager
-def enclose(enclosure: Enclosure) -> Iterator[None]:
-    """Run a participant's function inside ``enclosure`` only."""
-    token = _enclosures.set((ref(enclosure),))
-    _function.set(enclosure)
-    try:
-        enclosure.is_open = True
-        yield
-    finally:
-        enclosure.is_open = False
-        _restore(token)
+class FunctionEnclosure(Enclosure):
+    """A context manager that runs a participant's function inside this enclosure only."""
+
+    def __enter__(self) -> None:
+        self._token = _enclosures.set((ref(self),))
+        _function.set(self)
+        self.is_open = True
+
+    def __exit__(self, *_: object) -> None:
+        self.is_open = False
+        _restore(self._token)
 
 
 @contextmanager
@@ -107,8 +107,10 @@ def separately() -> Iterator[None]:
 
 
 def _restore(token: Token[tuple[ref[Enclosure], ...]]) -> None:
-    with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+    try:  # noqa: SIM105 - this runs for each of a participant's requests, and suppress is slow
         _enclosures.reset(token)
+    except ValueError:  # the garbage collector closes a coroutine in any context
+        pass
 
 
 def _leave_enclosures() -> None:

@@ -68,11 +68,6 @@ class Statement(NamedTuple):
     """The values for ``%s`` placeholders (PostgreSQL only). Sessions without parameter support inline them."""
     ends: bool = False
     """Whether the statement ends the application's work, so that its last result is not kept (MariaDB only)."""
-    following: Callable[[], Statement] | None = None
-    """For a COMMIT, makes a statement that begins the next transaction in the same round trip.
-
-    This needs ``DriverSession.can_chain``. The statement's response is stored in ``DriverSession.early_response``.
-    """
 
 
 class Result(NamedTuple):

@@ -3,6 +3,7 @@
 The named lock is taken and released by assignments, which share the SET statements for the session's idle limit.
 """
 
+from functools import lru_cache
 from typing import Final
 
 from raftcoord.databases.instance_lock import InstanceLock
@@ -22,9 +23,10 @@ def require_sql(condition: str) -> str:
     return f"@raftcoord_check = ~0 + IF({condition}, 0, 1)"
 
 
-def name_sql(lock: InstanceLock, database: str) -> str:
+@lru_cache
+def name_sql(participant: str, database: str) -> str:
     """Return the lock's name as a literal. All databases of a server share these names."""
-    return f"_utf8mb4'raftcoord.{lock.digest(database)}'"
+    return f"_utf8mb4'raftcoord.{InstanceLock(participant, 0).digest(database)}'"
 
 
 def acquire_sql(name: str, wait_ms: int, *, is_mysql: bool) -> str:
@@ -37,6 +39,7 @@ def release_sql(name: str) -> str:
     return f"@raftcoord_check = RELEASE_LOCK({name})"
 
 
+@lru_cache
 def limit_statements_sql(limit_s: int, *, is_mysql: bool) -> tuple[str, str]:
     """Return the assignments that set and remove a time limit for each statement, unless the user has set one.
 

@@ -1,8 +1,8 @@
 """Sends several queries in one write on a PyMySQL connection, and reads their responses.
 
-Unlike the parts of a compound statement, a query runs even if an earlier one has failed. The functions that end in
-``_sql`` return queries for which that is harmless. They keep the start and the end of a transaction plain, because SQL
-proxies follow transactions by reading those statements.
+Unlike the parts of a compound statement, a query runs even if an earlier one has failed. That is harmless for a write
+while autocommit is off, because the caller then closes the connection. The first START TRANSACTION and the last
+ROLLBACK of a participant's queue stay plain, because SQL proxies follow transactions by reading those statements.
 """
 
 import struct
@@ -17,22 +17,13 @@ COM_QUERY: Final = 3
 SQL_LENGTH_MAX: Final = 1_000_000
 """The longest text of a pipeline. Each query must fit into one packet."""
 
-_REQUIRE_TRANSACTION: Final = "IF NOT @@in_transaction THEN RELEASE SAVEPOINT raftcoord_none; END IF"
+REQUIRE_ONE_ROW: Final = "IF ROW_COUNT() <> 1 THEN RELEASE SAVEPOINT raftcoord_none; END IF"
+"""Fails like a function's missing savepoint, unless the previous statement has changed one row."""
 
 
 def compound_sql(statements: Sequence[str]) -> str:
     """Return one statement that runs ``statements`` until one fails. MySQL has this only in stored programs."""
     return f"BEGIN NOT ATOMIC {'; '.join(statements)}; END"
-
-
-def begin_sql(statements: Sequence[str]) -> list[str]:
-    """Return the queries that begin a transaction, and run ``statements`` only if that has succeeded."""
-    return ["START TRANSACTION", compound_sql([_REQUIRE_TRANSACTION, *statements])]
-
-
-def commit_sql(statements: Sequence[str]) -> list[str]:
-    """Return the queries that commit if ``statements`` succeed, and otherwise roll back."""
-    return [compound_sql([*statements, "COMMIT"]), "ROLLBACK"]
 
 
 def is_idle(connection: Any) -> bool:
@@ -49,14 +40,9 @@ def send(connection: Any, queries: Sequence[str]) -> None:
 
 def read_response(connection: Any) -> Result:
     """Return the result of the next query that was sent, or raise the driver's error."""
-    hook = vars(connection).pop("_read_packet", None)  # after an error, it would send a query between the responses
-    try:
-        connection._next_seq_id = 1
-        count = connection._read_query_result()
-        rows = list(connection._result.rows or ())
-        while connection._result.has_next:
-            connection.next_result()  # the status of a compound statement
-    finally:
-        if hook is not None:
-            connection._read_packet = hook
+    connection._next_seq_id = 1
+    count = connection._read_query_result()
+    rows = list(connection._result.rows or ())
+    while connection._result.has_next:
+        connection.next_result()  # the status of a compound statement
     return Result(rows, None, count)

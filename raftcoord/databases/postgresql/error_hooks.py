@@ -23,26 +23,27 @@ def is_lock_timeout(error: Any) -> bool:
     return (of_psycopg or of_asyncpg or of_pg8000) in (_TIMEOUT_ROUTINE, None)  # a proxy may omit the name
 
 
-@contextmanager
-def watch_psycopg(connection: Any, on_error: OnError, on_start: OnStart) -> Iterator[None]:
+def watch_psycopg(connection: Any, on_error: OnError, on_start: OnStart) -> AbstractContextManager[None]:
     """Watch ``wait``, through which every cursor, COPY and pipeline exchanges its messages."""
+    usual = connection.wait
 
-    def on_wait() -> None:
+    def wait(*arguments: Any, **keywords: Any) -> Any:
         if connection.pgconn.transaction_status != _ACTIVE:  # otherwise, an earlier statement is still running
             on_start()
+        try:
+            return usual(*arguments, **keywords)
+        except Exception as error:
+            on_error(error)
+            raise
 
-    with (
-        error_hooks.watch_starts(connection, ["wait"], on_wait),
-        error_hooks.watch_methods(connection, ["wait"], on_error),
-    ):
-        yield
+    return error_hooks.override(connection, {"wait": wait})
 
 
 @contextmanager
 def watch_pg8000(connection: Any, on_error: OnError, on_start: OnStart) -> Iterator[None]:
-    """Watch ``handle_messages``, which reads the whole response as soon as a statement has been sent."""
+    """Watch the methods that send a statement, and ``handle_messages``, which reads its whole response."""
     with (
-        error_hooks.watch_starts(connection, ["handle_messages"], on_start),
+        error_hooks.watch_starts(connection, ["execute_simple", "execute_unnamed", "execute_named"], on_start),
         error_hooks.watch_methods(connection, ["handle_messages"], on_error),
     ):
         yield

@@ -1,14 +1,15 @@
 """SQL for the lock of a participant's instances in PostgreSQL. See databases/instance_lock.py.
 
 The query that waits for the lock has already taken its snapshot. That does no harm at READ COMMITTED, where each
-statement has its own. The functions return statements for one round trip. ``also`` lists expressions for their last
-query, because each statement costs more than an expression.
+statement has its own. The functions return templates for one round trip, with the times ``{wait}``, ``{idle}`` and
+``{work}``. The transaction's ``limits`` are expressions in their last query, because each statement costs more.
 """
 
-from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 from raftcoord.databases.instance_lock import InstanceLock
+from raftcoord.databases.postgresql import silence
 
 CHECK_CLIENT: Final = "set_config('client_connection_check_interval', '250', true)"
 """Cancels a running statement after the client has closed its connection. It needs PostgreSQL 14, and not Windows."""
@@ -17,59 +18,61 @@ DIVISION_BY_ZERO: Final = "22012"
 """The error of ``lock_at_read_committed_sql`` at a higher level."""
 
 _KEEPS_SNAPSHOT: Final = "current_setting('transaction_isolation') IN ('repeatable read', 'serializable')"
+_SET_WAIT: Final = "SET LOCAL lock_timeout = {wait}"
+_LIMIT_STATEMENTS: Final = (
+    "CASE current_setting('statement_timeout') WHEN '0' THEN set_config('statement_timeout', {idle}::text, true) END"
+)
+"""Sets a time limit unless the user has one. The idle limit cannot end a frozen holder while its statement runs."""
 
 
-def limit_statements_sql(limit_ms: int) -> str:
-    """Return an expression that sets a time limit for the transaction's statements, unless the user has set one.
+@lru_cache
+def limits_sql(wait_ms: int, *, has_lock: bool, can_check_client: bool, extends_tcp_limit: bool) -> str:
+    """Return the expressions that set the transaction's lock timeout to ``wait_ms``, and limit its silence."""
+    expressions = [
+        f"set_config('lock_timeout', '{wait_ms}', true)",
+        silence.lower_timeout_sql(silence.IDLE_TIMEOUT, "{idle}"),
+    ]
+    if extends_tcp_limit:
+        expressions.append("set_config('tcp_user_timeout', '{work}', true)")
+    if has_lock:
+        expressions += [_LIMIT_STATEMENTS, CHECK_CLIENT] if can_check_client else [_LIMIT_STATEMENTS]
+    return ", ".join(expressions)
 
-    The idle limit cannot end a frozen holder's transaction while its statement runs.
-    """
-    limit = f"set_config('statement_timeout', '{limit_ms}', true)"
-    return f"CASE current_setting('statement_timeout') WHEN '0' THEN {limit} END"
 
-
-def lock_at_read_committed_sql(lock: InstanceLock, also: Sequence[str]) -> list[str]:
-    """Take the lock in the quickest way, and fail if the transaction would keep its snapshot."""
+@lru_cache
+def lock_at_read_committed_sql(participant: str, limits: str) -> str:
+    """Take the lock in one query, whose plan can be kept. It fails if the transaction would keep its snapshot."""
     is_fresh = "1 / (current_setting('transaction_isolation') = 'read committed')::int"
-    return [_wait_sql(lock), _select_sql(is_fresh, f"pg_advisory_xact_lock({_key_sql(lock)})", *also)]
+    wait = "set_config('lock_timeout', '{wait}', true)"
+    return f"SELECT {is_fresh}, {wait}, pg_advisory_xact_lock({_key_sql(participant)}), {limits}"
 
 
-def lock_before_snapshot_sql(lock: InstanceLock, also: Sequence[str]) -> list[str]:
+def lock_before_snapshot_sql(participant: str, limits: str) -> str:
     """Take the lock at any level, in a transaction that has done nothing yet.
 
     A session lock carries over into a new transaction. The session is never outside a transaction while it has that
     lock, so a pooler cannot pass it to another client.
     """
-    key = _key_sql(lock)
-    return [
-        _wait_sql(lock),
-        _select_sql(f"pg_advisory_lock({key})"),
-        "COMMIT AND CHAIN",
-        _select_sql(f"pg_advisory_xact_lock({key})", f"pg_advisory_unlock({key})", *also),
-    ]
+    key = _key_sql(participant)
+    return (
+        f"{_SET_WAIT}; SELECT pg_advisory_lock({key}); COMMIT AND CHAIN; "
+        f"SELECT pg_advisory_xact_lock({key}), pg_advisory_unlock({key}), {limits}"
+    )
 
 
-def lock_after_listeners_sql(lock: InstanceLock, also: Sequence[str]) -> list[str]:
+def lock_after_listeners_sql(participant: str, limits: str) -> str:
     """Take the lock in a transaction that an ORM's listeners have used. Their SET LOCAL must stay in effect.
 
     If the transaction keeps its snapshot, and that is outdated, the write causes a serialization failure.
     """
-    return [
-        _wait_sql(lock),
-        _select_sql(f"pg_advisory_xact_lock({_key_sql(lock)})", *also),
-        f"INSERT INTO raftcoord_branches SELECT {lock.row_sql()} WHERE {_KEEPS_SNAPSHOT} "
-        "ON CONFLICT (participant, txid) DO UPDATE SET at_ms = 0",
-    ]
+    return (
+        f"{_SET_WAIT}; SELECT pg_advisory_xact_lock({_key_sql(participant)}), {limits}; "
+        f"INSERT INTO raftcoord_branches SELECT {InstanceLock(participant, 0).row_sql()} WHERE {_KEEPS_SNAPSHOT} "
+        "ON CONFLICT (participant, txid) DO UPDATE SET at_ms = 0"
+    )
 
 
-def _wait_sql(lock: InstanceLock) -> str:
-    return f"SET LOCAL lock_timeout = {lock.wait_ms}"
-
-
-def _select_sql(*expressions: str) -> str:
-    return f"SELECT {', '.join(expressions)}"
-
-
-def _key_sql(lock: InstanceLock) -> str:
+@lru_cache
+def _key_sql(participant: str) -> str:
     """Advisory locks belong to a database. The table's id distinguishes its schemas."""
-    return f"'raftcoord_branches'::regclass::oid::int, {int(lock.digest()[:7], 16)}"
+    return f"'raftcoord_branches'::regclass::oid::int, {int(InstanceLock(participant, 0).digest()[:7], 16)}"

@@ -1,7 +1,7 @@
-"""Lets PostgreSQL reuse the plans of the statements that write a participant's branches.
+"""Lets PostgreSQL reuse the plans of the statements that begin a participant's transactions, and write its branches.
 
 Planning one takes three times as long as running it. The statements are prepared in SQL, so that they can share the
-round trip of BEGIN. They run before the user's function, so a missing plan never causes another call.
+round trip of BEGIN. They run before the user's function, so a missing plan repeats calls only in a shared transaction.
 """
 
 from collections.abc import Mapping
@@ -22,9 +22,12 @@ _TYPES: Final = {
     "txid": "bpchar",
     "at_ms": "bigint",
     "payload": "text",
-    "mark": "text",
+    "identity": "bpchar",
     "prepared": "bpchar[]",
     "committed": "bpchar[]",
+    "wait": "text",
+    "work": "text",
+    "idle": "bigint",
 }
 
 

@@ -6,8 +6,7 @@ its thread continues without it. The caller must then close the function's conne
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
@@ -32,7 +31,10 @@ class FunctionCancelled(ParticipantFailed):
 
 @dataclass
 class Deadline:
-    """The time limit of one call. ``function`` names it in the log."""
+    """The time limit of one call. ``function`` names it in the log.
+
+    As a context manager, it applies to the block's ``call_in_own_loop`` or ``wait_or_cancel``.
+    """
 
     function: str
     until: float
@@ -42,18 +44,14 @@ class Deadline:
     def left_s(self) -> float:
         return max(self.until - monotonic(), 0)
 
+    def __enter__(self) -> None:
+        self._token = _deadline.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        _deadline.reset(self._token)
+
 
 _deadline: Final[ContextVar[Deadline]] = ContextVar("raftcoord_deadline")
-
-
-@contextmanager
-def enforce(deadline: Deadline) -> Iterator[None]:
-    """Apply ``deadline`` to the block's ``call_in_own_loop`` or ``wait_or_cancel``."""
-    token = _deadline.set(deadline)
-    try:
-        yield
-    finally:
-        _deadline.reset(token)
 
 
 def wait_or_cancel(call: LoopCall[Any], before_cancel: Callable[[], None] = lambda: None) -> None:

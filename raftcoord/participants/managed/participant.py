@@ -13,22 +13,20 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partial
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import retryable_reason
-from raftcoord._internal.enclosures import Enclosure, enclose
+from raftcoord._internal.enclosures import FunctionEnclosure
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.logs.sanitize import RateLimitedLogger
 from raftcoord.api.payloads import validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, TABLE, Action, Ask, BranchState, Rule
 from raftcoord.databases.failures import group_members, transient_cause
-from raftcoord.databases.session import DriverSession
-from raftcoord.databases.timeouts import statement_timeout
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError, broken
 from raftcoord.participants.interface import (
     Abort,
@@ -53,10 +51,9 @@ from raftcoord.participants.interface.queue_order import sort_into_turns
 from raftcoord.participants.interface.signatures import check_parameters, result_arguments
 from raftcoord.participants.interface.votes import VoteNo, payload_mismatch_vote
 from raftcoord.participants.managed import deadlines
-from raftcoord.participants.managed.conflicts import raise_caught_conflict
 from raftcoord.participants.managed.deadlines import Deadline, FunctionCancelled
 from raftcoord.participants.managed.dispatch import Dispatcher, Replies, RequestSource
-from raftcoord.participants.managed.pending import BlockedPrepares, MissingRow, PreparedCache
+from raftcoord.participants.managed.pending import BlockedPrepare, BlockedPrepares, PreparedCache
 from raftcoord.participants.payloads.stored import StoredBranch, decode_for_operator
 from raftcoord.participants.payloads.typed import UndefinedType, make_payload_reader
 from raftcoord.types import Payload, TxId, Vote, VoteKind, validate_name
@@ -86,6 +83,16 @@ class TransactionEnded(Exception):
         super().__init__(str(reply))
         self.request = request
         self.reply = reply
+
+
+class FunctionTransaction(Protocol):
+    """The SQL transaction in which a function runs. If ``can_stop``, the time limit closes its connection."""
+
+    can_stop: bool
+
+    def call(
+        self, limit_s: float, function: Callable[..., Any], arguments: Sequence[Any], keywords: Mapping[str, Any]
+    ) -> Any: ...
 
 
 class _ClusterBranches:
@@ -270,10 +277,7 @@ class ManagedParticipant(SeveralClusters):
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Call ``reserve`` and vote. A yes is returned after the reservation is synced to disk."""
         deadline_ms = self._current_call.deadline_ms or clock_ms() + limits.TIMEOUT_MS_MAX
-        try:
-            vote = self._serve_single(Prepare(txid, payload, deadline_ms))
-        except MissingRow as error:
-            return error.vote
+        vote = self._serve_single(Prepare(txid, payload, deadline_ms))
         return vote if isinstance(vote, Vote) else broken("prepare did not return a vote")
 
     def commit(self, txid: TxId) -> None:
@@ -396,26 +400,20 @@ class ManagedParticipant(SeveralClusters):
 
     def _attempt_prepare(self, request: Prepare) -> Reply:
         """Serve one prepare. If another program blocks it, schedule a retry and return None."""
-        blocked = self._current_branches.blocked
-        last = blocked.pop_previous_attempt(request)
-        began_ms = clock_ms()
+        last = self._current_branches.blocked.pop_previous_attempt(request)
         try:
-            if last and request.deadline_ms - limits.LOCK_REFUSAL_MS <= began_ms:
+            if last and request.deadline_ms - limits.LOCK_REFUSAL_MS <= clock_ms():
                 return self._reply_to_blocked(request.txid, last.error)
             return self._serve_single(request, RETRY_DELAYS_S[:1])
-        except DatabaseBusy as error:
-            if isinstance(error, MissingRow):
-                now_ms = clock_ms()
-                is_too_slow = now_ms - began_ms > (request.deadline_ms - now_ms) / 3  # a retry would take as long
-                error.limit_retries(last, now_ms, request.deadline_ms)
-                if not self._current_branches.is_served or is_too_slow or now_ms >= error.retry_until_ms:
-                    return error.vote
-            if last and request.deadline_ms <= clock_ms():
-                return error
-            blocked.add(request, error, clock_ms(), last)
-            return None
         except Exception as error:
+            return self._reply_to_failed_prepare(request, error, last)
+
+    def _reply_to_failed_prepare(self, request: Prepare, error: Exception, last: BlockedPrepare | None) -> Reply:
+        """Return the reply, or schedule a retry and return None. ``last`` is the prepare's previous attempt."""
+        if not isinstance(error, DatabaseBusy) or (last and request.deadline_ms <= clock_ms()):
             return failure_of(self, request, error)
+        self._current_branches.blocked.add(request, error, clock_ms(), last)
+        return None
 
     def _reply_to_blocked(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
         """Return the reply to a prepare that stayed blocked until its deadline.
@@ -424,7 +422,7 @@ class ManagedParticipant(SeveralClusters):
         """
         if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
-        return error.vote if isinstance(error, MissingRow) else votes.busy_vote(str(error))
+        return votes.busy_vote(str(error))
 
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
         """Serve requests from the start of the batch. Subclasses can override this to implement group commit."""
@@ -447,41 +445,37 @@ class ManagedParticipant(SeveralClusters):
         return self.outcome_timeout
 
     def _call_user_function(
-        self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any
+        self, local: FunctionTransaction | None, request: Request, /, *arguments: Any, **keywords: Any
     ) -> Any:
         """Call the user's function for ``request``, and return its result.
 
-        At its time limit, the session's socket, if any, is closed, and an asynchronous function is cancelled.
+        At its time limit, the socket of ``local``, if any, is closed, and an asynchronous function is cancelled.
         """
         name = self._functions[type(request)]
         limit_s = self._time_limit_s(request)
-        can_stop = session is not None and session.fileno() >= 0
         deadline = Deadline(f"{name} of participant {self._name}", monotonic() + limit_s)
         try:
-            with (
-                deadlines.enforce(deadline),
-                enclose(self._make_enclosure(request)),
-                statement_timeout(session, limit_s) if session and can_stop else nullcontext(),
-                raise_caught_conflict(session) if session else nullcontext(),
-            ):
-                return self._invoke(getattr(self, name), *arguments, **keywords)
+            with deadline, self._make_enclosure(request):
+                if local is None:
+                    return self._invoke(getattr(self, name), *arguments, **keywords)
+                return local.call(limit_s, getattr(self, name), arguments, keywords)
         except ExceptionGroup as group:
             error = self._unwrap_group(group)
         finally:
-            if deadline.has_cancelled or not deadline.left_s:
-                is_stopped = can_stop or deadline.has_cancelled
-                self._report_overrun(session, request, limit_s, is_stopped=is_stopped)
+            if deadline.has_cancelled or monotonic() >= deadline.until:
+                is_stopped = deadline.has_cancelled or (local is not None and local.can_stop)
+                self._report_overrun(local, request, limit_s, is_stopped=is_stopped)
         raise error  # outside the handler, which would replace the error's context
 
-    def _make_enclosure(self, request: Request) -> Enclosure:
+    def _make_enclosure(self, request: Request) -> FunctionEnclosure:
         """Describe which transactions the user's function for ``request`` must not start."""
         function = f"{self._functions[type(request)]}() of participant {self._name}"
         if isinstance(request, Prepare) and self._first_parameter != "txid":  # a RemoteStep's undo reverses its calls
-            return Enclosure(
+            return FunctionEnclosure(
                 f"{function}, because it would stay committed after an abort",
                 "Add its participants to the caller's transaction",
             )
-        return Enclosure(
+        return FunctionEnclosure(
             f"{function} without a key, because that function can run more than once",
             "Pass a key that is the same in each run",
             allows_keys=True,
@@ -499,7 +493,7 @@ class ManagedParticipant(SeveralClusters):
         return deadlines.call_in_own_loop(function, *arguments, **keywords)
 
     def _report_overrun(
-        self, session: DriverSession | None, request: Request, limit_s: float, *, is_stopped: bool
+        self, local: FunctionTransaction | None, request: Request, limit_s: float, *, is_stopped: bool
     ) -> None:
         """Log that a function has timed out. If it was stopped, raise TransactionEnded or FunctionCancelled."""
         is_first = isinstance(request, Prepare)
@@ -512,18 +506,18 @@ class ManagedParticipant(SeveralClusters):
         _log.warning("transaction %s: %s", request.txid, why)
         if not is_stopped:
             return
-        if session is None:
+        if local is None:
             raise FunctionCancelled(why)
         raise TransactionEnded(request, votes.late_vote(why) if is_first else ParticipantFailed(why))
 
     def _call_second_phase(
-        self, session: DriverSession | None, request: Commit | Abort, first: object, payload: Any, result: Any
+        self, local: FunctionTransaction | None, request: Commit | Abort, first: object, payload: Any, result: Any
     ) -> Any:
         """Call the user's second-phase function, passing ``result`` if the function accepts it."""
         name = self._functions[type(request)]
         more, keywords = result_arguments(getattr(self, name), result, always=self._always_passes_result)
         try:
-            return self._call_user_function(session, request, first, payload, *more, **keywords)
+            return self._call_user_function(local, request, first, payload, *more, **keywords)
         except QueryInterrupted as error:  # its message names only the type of the function's exception
             self._failed_outcome_log.error("transaction %s: %s", str(request.txid), str(error), exc_info=error)
             raise
@@ -534,13 +528,19 @@ class ManagedParticipant(SeveralClusters):
             ) from None
 
     def _finish_with_connection(
-        self, session: DriverSession | None, request: Commit | Abort, connection: object, stored: StoredBranch
+        self,
+        local: FunctionTransaction | None,
+        request: Commit | Abort,
+        connection: object,
+        stored: StoredBranch,
+        restored: tuple[Any, Any] | None = None,
     ) -> None:
-        """Call a second-phase function with ``connection``.
+        """Call a second-phase function with ``connection``, and with ``restored`` if that has its other arguments.
 
         The function must return None, because a Vote or False is probably a mistaken attempt to vote no.
         """
-        returned = self._call_second_phase(session, request, connection, *self._stored_arguments(request, stored))
+        payload, result = restored or self._stored_arguments(request, stored)
+        returned = self._call_second_phase(local, request, connection, payload, result)
         if returned is not None:
             raise ParticipantFailed(
                 f"the {self._functions[type(request)]}() method of participant {self._name} returned "

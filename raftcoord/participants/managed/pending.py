@@ -10,36 +10,44 @@ from raftcoord._internal.logs.sanitize import sanitize
 from raftcoord.errors import StorageError
 from raftcoord.participants.interface import ParticipantFailed, Prepare, Request
 from raftcoord.participants.interface.outages import DatabaseBusy
-from raftcoord.types import TxId, Vote
+from raftcoord.participants.payloads.stored import StoredBranch
+from raftcoord.types import TxId
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _BACKOFF_MS_MIN: Final = 20
 _BACKOFF_MS_MAX: Final = 800
-_MISSING_ROW_WAIT_MS: Final = 1_260
-"""How long a prepare is retried after a violated deferred foreign key. This is the sum of six backoffs."""
+_RECORDS_MAX: Final = 4_096
+_RECORD_LENGTH_MAX: Final = 16_384
+"""The limits for the cached records. The outcome of any other branch reads its record in another round trip."""
 
 
 class PreparedCache:
     """A cache of prepared txids, used while the participant's external store is unreachable.
 
     The worker keeps querying the nodes for their outcomes. The next successful refresh adds any missing branch.
+    The cache also has the records that this instance has stored, so that their outcomes can be planned.
     """
 
     def __init__(self) -> None:
         self._txids: set[TxId] = set()
+        self._records: dict[TxId, StoredBranch] = {}
+        self.get_record: Final = self._records.get
         self._failed = False
 
     def __contains__(self, txid: TxId) -> bool:
         return txid in self._txids
 
-    def add(self, txid: TxId) -> None:
+    def add(self, txid: TxId, stored: StoredBranch | None = None) -> None:
         """Add a branch that has voted yes."""
         self._txids.add(txid)
+        if stored is not None and len(self._records) < _RECORDS_MAX and sum(map(len, stored)) <= _RECORD_LENGTH_MAX:
+            self._records[txid] = stored
 
     def discard(self, txid: TxId) -> None:
         """Remove a finished branch."""
         self._txids.discard(txid)
+        self._records.pop(txid, None)
 
     def refresh(self, read: Callable[[], Collection[TxId]], trouble: Callable[[], str]) -> Collection[TxId]:
         """Update the cache with the txids that ``read()`` returns, and return the cached txids.
@@ -52,7 +60,8 @@ class PreparedCache:
         try:
             before = self._txids.copy()  # other threads may add branches while the list is read
             found = set(read())
-            self._txids -= before - found
+            for txid in before - found:
+                self.discard(txid)
             self._txids |= found
             self._failed = False
         except (StorageError, ParticipantFailed) as error:
@@ -72,25 +81,6 @@ class BlockedPrepare(NamedTuple):
     due_ms: int | None
     attempt: int
     error: DatabaseBusy
-
-
-class MissingRow(DatabaseBusy):
-    """A deferred foreign key refers to a missing row, which another branch may be about to commit.
-
-    The prepare was rolled back. ``vote`` is its reply unless it is retried.
-    """
-
-    def __init__(self, vote: Vote) -> None:
-        super().__init__(vote.reason)
-        self.vote = vote
-        self.retry_until_ms = 0
-
-    def limit_retries(self, last: BlockedPrepare | None, now_ms: int, deadline_ms: int) -> None:
-        """Set ``retry_until_ms``. It counts from the first violation, so it includes the waits in the queue."""
-        if last and isinstance(last.error, MissingRow):
-            self.retry_until_ms = last.error.retry_until_ms
-        else:  # most of the timeout must remain, because the caller may continue after a no vote
-            self.retry_until_ms = now_ms + min(_MISSING_ROW_WAIT_MS, (deadline_ms - now_ms) // 3)
 
 
 class BlockedPrepares:
@@ -115,8 +105,6 @@ class BlockedPrepares:
         attempt = last.attempt + 1 if last else 0
         delay_ms = backoff(attempt, _BACKOFF_MS_MIN, _BACKOFF_MS_MAX)
         due_ms = min(now_ms + delay_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
-        if isinstance(error, MissingRow):
-            due_ms = min(due_ms, error.retry_until_ms)
         error.may_be_done |= bool(last and last.error.may_be_done)
         self._blocked[id(request)] = BlockedPrepare(request, due_ms, attempt, error)
 

@@ -12,7 +12,7 @@ import abc
 import asyncio
 import inspect
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
@@ -201,8 +201,12 @@ class OrmSessions(ThreadSessions):
 
         return super().retry(serve_in_block, delays_s)
 
-    def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        return self._connections[self._local.session].call(function, *arguments[1:], **keywords)
+    def _install_hooks(self, session: DriverSession, hooks: ExitStack) -> None:
+        """Do nothing, because the ORM can return the connection to a pool at any time."""
+
+    def call(self, session: DriverSession, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        with session.watch_functions():
+            return self._connections[session].call(function, *arguments[1:], **keywords)
 
 
 def is_accepted(reply: Reply) -> bool:

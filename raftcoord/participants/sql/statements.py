@@ -2,12 +2,12 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.databases.instance_lock import InstanceLock
-from raftcoord.databases.protocols import Result, SqlError
-from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.protocols import Result, SqlError, Statement
+from raftcoord.databases.session import DriverSession, execute, execute_statement
 
 _LOCK_WAIT_MS: Final = 250
 """The database lock timeout, in milliseconds.
@@ -64,17 +64,15 @@ def apply_session_settings(session: DriverSession) -> None:
         execute(session, sql)
 
 
-def prepare_begin(session: DriverSession, limit_s: float = 0.0, lock: InstanceLock | None = None) -> list[str]:
+def prepare_begin(
+    session: DriverSession, limit_s: float = 0.0, lock: InstanceLock | None = None, *, for_functions: bool = False
+) -> list[str]:
     """Prepare the session for a transaction with the participant's lock timeout, and return the SQL that begins it.
 
     The server ends it if the participant goes silent, but allows ``limit_s`` for each call of the user's functions.
     """
     work_ms = round(min((limit_s + _SERVER_MARGIN_S) * 1000, limits.SERVER_TIMEOUT_MS_MAX))
-    lock_or_expiry = session.defer_expiry(work_ms) if lock is None else session.lock_sql(lock, work_ms)
-    settings = [*_local_settings(session), *session.transaction_limits_sql(work_ms)]
-    begin = [] if session.driver_begins else [session.database.statements.own.begin]
-    statements = [*begin, *lock_or_expiry, *settings]
-    return ["; ".join(statements)] if settings else statements  # only PostgreSQL has such settings
+    return session.begin_sql(lock, work_ms, _LOCK_WAIT_MS, for_functions=for_functions)
 
 
 def write(session: DriverSession, *statements: str) -> None:
@@ -105,6 +103,6 @@ def _execute_with(session: DriverSession, settings: list[str], *statements: str)
     execute(session, *statements)
 
 
-def read(session: DriverSession, sql: str, params: tuple[str, ...] = ()) -> Result:
+def read(session: DriverSession, sql: str, params: tuple[Any, ...] | dict[str, Any] = ()) -> Result:
     """Run a query outside a transaction, with the participant's lock timeout."""
-    return execute(session, "; ".join([*_local_settings(session), sql]), reads=True, params=params)
+    return execute_statement(session, Statement("; ".join([*_local_settings(session), sql]), params, reads=True))

@@ -110,7 +110,7 @@ class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
         """Use no cursor, because that would report the server's notes, such as "table already exists", as warnings."""
         return Result([], None, self._wait(lambda: self.connection.query(statement.sql)))
 
-    def watch_function(self) -> AbstractContextManager[None]:
+    def _watch_statements(self) -> AbstractContextManager[None]:
         """Do nothing, because SQLAlchemy reports the statements and errors."""
         return nullcontext()
 

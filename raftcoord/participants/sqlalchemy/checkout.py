@@ -64,7 +64,7 @@ class Checkout(Connection):
         return super().begin()
 
     def commit(self) -> None:
-        if self.in_transaction():  # a function that commits is not called again, so its later writes must be stored
+        if self.in_transaction():  # in MariaDB and MySQL, a function can commit and still finish its branch
             self.may_begin = True
         super().commit()
 

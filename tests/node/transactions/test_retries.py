@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftcoord import AbortCause, Aborted, AsyncClient, TxId, Unavailable, VoteKind, limits
-from raftcoord._internal.enclosures import Enclosure, enclose, separately
+from raftcoord._internal.enclosures import FunctionEnclosure, separately
 from raftcoord.api.messages.voters import UNCERTAIN_AGE, VOTE_AGES
 from raftcoord.node.access.callers import RepeatWait
 from raftcoord.node.participants.failover import STEP_TRIES_MAX, UNKNOWN_VOTES_MAX
@@ -469,7 +469,7 @@ async def test_commit_is_returned_at_the_decision(where: str) -> None:
         if where == "batch":
             (outcome,) = [each async for each in shop.client.submit_many([{"orders": 1, "payment": 2}])]
         elif where == "participant":
-            with enclose(Enclosure()), separately():
+            with FunctionEnclosure(), separately():
                 outcome = await shop.order("submit")
         else:
             shop.client._requests.nodes.in_use.knows_applied = where == "decided"

@@ -119,7 +119,7 @@ def read_committed_orders(url: str) -> list[int]:
 
 @pytest.mark.parametrize(
     ("kind", "size", "expected"),
-    [("postgresql", 1, 6), ("postgresql", 20, 82), ("mariadb", 1, 6), ("mariadb", 20, 82), ("mysql", 20, 360)],
+    [("postgresql", 1, 6), ("postgresql", 20, 82), ("mariadb", 1, 6), ("mariadb", 20, 82), ("mysql", 20, 340)],
 )
 def test_round_trips_of_a_queue(url: str, size: int, expected: int) -> None:
     trips: list[bytes] = []

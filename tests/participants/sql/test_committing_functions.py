@@ -1,6 +1,7 @@
-"""A function that commits in SQL is not called again. Its later writes can be lost, so it gets an error in the log."""
+"""In MariaDB and MySQL, a function can commit in SQL. If it then fails, it is reported, and is not called again."""
 
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
@@ -8,25 +9,25 @@ from typing import Any
 import pytest
 
 from raftcoord._internal.env import wall_ms
-from raftcoord.errors import StorageError
+from raftcoord.errors import AbortCause
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
-from raftcoord.participants.interface import Abort, Commit, Prepare
+from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare
 from raftcoord.participants.steps import DatabaseStep
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 from tests.databases.banks import new_database
 from tests.judges.participants.generated.actions import Database, run
 from tests.participants.sql.orm.generated import OrmDatabase
 from tests.participants.sql.orm.services import SqlAlchemyService
-from tests.support.standby import query
+from tests.participants.sql.test_caught_errors import count_sales, create, write
 
 FUNCTIONS = ("reserve", "confirm", "cancel", "do", "undo")
 WRITE = "INSERT INTO effects VALUES (1, 'sale')"
 
 
-@pytest.fixture(params=["postgresql", "mariadb"])
-def database(request: pytest.FixtureRequest) -> Iterator[OrmDatabase]:
-    url = request.getfixturevalue(request.param).create_database(new_database())
-    with closing(OrmDatabase(request.param, url)) as made:
+@pytest.fixture
+def database(mariadb: DatabaseServer) -> Iterator[OrmDatabase]:
+    with closing(OrmDatabase("mariadb", mariadb.create_database(new_database()))) as made:
         yield made
 
 
@@ -48,6 +49,7 @@ def close_connection(database: Database, connection: Any) -> None:
 def roll_back(database: Database, connection: Any) -> None:
     run(connection, WRITE)
     run(connection, "ROLLBACK")
+    raise OSError("failed")
 
 
 def vote_no(database: Database, connection: Any) -> None:
@@ -92,11 +94,11 @@ def test_only_a_function_that_has_committed_is_reported(
         for shares in (False, True):
             caplog.clear()
             txid, *_ = serve(database, name, function, shares=shares)
-            subjects = [each.partition(" has committed")[0] for each in find_reports(caplog)]
-            assert subjects == ([f"transaction {txid}: {name} of participant shop"] if commits else [])
+            subject = rf"transaction {txid}( is held)?: {name} of participant shop has committed by itself"
+            reports = find_reports(caplog)
+            assert (bool(reports), all(re.match(subject, each) for each in reports)) == (commits, True), reports
 
 
-@pytest.mark.parametrize("database", ["mariadb"], indirect=True)
 def test_ddl_through_an_orm_is_reported(database: OrmDatabase, caplog: pytest.LogCaptureFixture) -> None:
     service = SqlAlchemyService(database.url, "")
     database.connect_through(service)
@@ -111,29 +113,41 @@ def test_ddl_through_an_orm_is_reported(database: OrmDatabase, caplog: pytest.Lo
     assert len(find_reports(caplog)) == 1
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
-def test_commit_before_an_outage_is_reported_afterwards(
-    database: Database, postgresql: Any, caplog: pytest.LogCaptureFixture
+def commit_and_exit(connection: Any) -> None:
+    run(connection, WRITE)
+    run(connection, "COMMIT")
+    raise SystemExit
+
+
+def test_reserve_that_dies_after_its_commit_is_refused_and_reported_by_the_next_instance(
+    database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
-    [(name,)] = run(database.observer, "SELECT current_database()")
+    txid = TxId.new()
+    with create(database, reserve=commit_and_exit) as shop, pytest.raises(SystemExit):
+        shop.prepare(txid, 1)
+    with create(database, reserve=pytest.fail, cancel=pytest.fail) as shop:
+        assert shop.prepare(txid, 1).cause is AbortCause.VOTED_NO
+        shop.abort(txid)
+        assert not shop.prepared()
+    assert (len(find_reports(caplog)), count_sales(database)) == (2, 1)
 
-    class Shop(DatabaseParticipant):
-        def reserve(self, connection: Any, payload: Any) -> None:
-            if payload == "locked":
-                meet_lock(database, connection)
 
-        def cancel(self, connection: Any, payload: Any) -> None: ...
-
-        def confirm(self, connection: Any, payload: Any) -> None:
-            run(connection, "COMMIT")
-            query(postgresql, f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
-            run(connection, "SELECT pg_terminate_backend(pg_backend_pid())")
-
-    with closing(Shop("shop", database.url)) as shop:
-        shop.prepare(txid := TxId.new(), 1)
-        with pytest.raises(StorageError):
-            shop.commit(txid)
-        query(postgresql, f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
-        with pytest.raises(StorageError):  # this failure has its own check
-            shop.prepare(TxId.new(), "locked")
-    assert len(find_reports(caplog)) == 1
+@pytest.mark.parametrize("calls_again", [False, True])
+@pytest.mark.parametrize(("function", "method"), [("confirm", "commit"), ("cancel", "abort")])
+def test_outcome_that_dies_after_its_commit_is_held_until_it_is_released(
+    database: Database, function: str, method: str, calls_again: bool
+) -> None:
+    txid = TxId.new()
+    with create(database, **{function: commit_and_exit}) as shop:
+        shop.prepare(txid, 7)
+        assert not shop._release_held(txid, calls_again=calls_again)
+        with pytest.raises(SystemExit):
+            getattr(shop, method)(txid)
+    with create(database, **{function: write}) as shop:
+        with pytest.raises(ParticipantFailed, match=f"{function} of .*raftcoord participant finish shop {txid}"):
+            getattr(shop, method)(txid)
+        assert (list(shop.prepared()), shop._read_for_operator(txid)) == ([txid], {"payload": 7, "result": None})
+        assert shop._release_held(txid, calls_again=calls_again)
+        getattr(shop, method)(txid)
+        assert not shop.prepared()
+    assert count_sales(database) == 1 + calls_again

@@ -1,6 +1,6 @@
 """Which errors of a participant's COMMIT are no votes."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from raftcoord.databases.database import Database
 from raftcoord.databases.session import execute
 from raftcoord.errors import AbortCause, StorageError
 from raftcoord.participants.interface import Abort, Commit, Prepare
-from raftcoord.types import TxId, Vote, VoteKind
+from raftcoord.types import TxId, VoteKind
 from tests.databases.banks import PostgreSqlBank
 from tests.participants.sql.holds import Holds, HoldStep
 
@@ -113,70 +113,16 @@ def test_unknown_or_temporary_failure_of_the_commit_gets_no_vote(holds: Holds, u
     assert holds.due_ms() is not None
 
 
-@pytest.fixture
-def serve(holds: Holds, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[Vote, int]]:
-    """A function that serves a prepare as a worker does, on a virtual clock. It returns the vote and its delay (ms)."""
-
-    def run(
-        seat: int, timeout_ms: int = 60_000, queued_ms: int = 0, on_retry: Callable[[int], None] = lambda _: None
-    ) -> tuple[Vote, int]:
-        now_ms = began_ms = wall_ms()
-        for module in ("managed.participant", "database"):
-            monkeypatch.setattr(f"raftcoord.participants.{module}.clock_ms", lambda: now_ms)
-        replies = holds.run([prepare(seat)._replace(deadline_ms=began_ms + timeout_ms)])
-        while not replies:
-            now_ms = holds.due_ms() + queued_ms
-            on_retry(now_ms - began_ms)
-            replies = holds.run([])
-        return replies[0][1], now_ms - began_ms
-
+@pytest.mark.parametrize("url", ["sqlite3", "psycopg"], indirect=True)
+def test_missing_row_is_refused_at_once_under_serve(holds: Holds) -> None:
+    """A retry would keep the order's reservations in the other participants, and so refuse valid orders."""
     holds._start_threads(lambda: None)
-    return run
-
-
-def test_foreign_key_waits_for_the_row_of_another_branch(serve: Any, url: str) -> None:
-    def insert_before_last_retry(waited_ms: int) -> None:
-        if waited_ms > 1_000:
-            with closing(drivers.connect(url)) as session:
-                execute(session, "INSERT INTO seats VALUES (2)")
-
-    vote, _ = serve(2, on_retry=insert_before_last_retry)
-    assert vote.kind is VoteKind.YES
-
-
-@POSTGRESQL
-@pytest.mark.parametrize(
-    ("timeout_ms", "queued_ms", "waited_ms"),
-    [(600_000, 0, 1_260), (1_000, 0, 333), (5_000, 1_400, 1_420), (5_000, 4_950, 4_970)],
-)
-def test_row_that_stays_missing_gets_a_final_no_in_time(
-    serve: Any, timeout_ms: int, queued_ms: int, waited_ms: int
-) -> None:
-    vote, delay_ms = serve(99, timeout_ms, queued_ms)
-    assert (vote.kind, vote.cause, delay_ms) == (VoteKind.NO, AbortCause.VOTED_NO, waited_ms)
+    ((_, vote),) = holds.run([prepare(99)])
+    assert (vote.kind, vote.cause, holds.due_ms()) == (VoteKind.NO, AbortCause.VOTED_NO, None)
 
 
 @POSTGRESQL
 @pytest.mark.parametrize("violation", ["check_violation", "unique_violation"])
-def test_other_violations_are_refused_at_once(serve: Any, url: str, violation: str) -> None:
+def test_other_violations_are_refused_too(holds: Holds, url: str, violation: str) -> None:
     run_at_commit(url, f"RAISE {violation}")
-    vote, delay_ms = serve(1)
-    assert (vote.kind, delay_ms) == (VoteKind.NO, 0)
-
-
-@POSTGRESQL
-@pytest.mark.parametrize(("timeout_ms", "is_retried"), [(30_000, True), (5_000, False)])
-def test_slow_function_is_retried_if_the_timeout_allows_it(
-    holds: Holds, timeout_ms: int, is_retried: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def take_two_seconds(function: Callable[..., Any], *arguments: Any) -> Any:
-        nonlocal now_ms
-        now_ms += 2_000
-        return function(*arguments)
-
-    now_ms = wall_ms()
-    monkeypatch.setattr("raftcoord.participants.managed.participant.clock_ms", lambda: now_ms)
-    monkeypatch.setattr(holds, "_invoke", take_two_seconds)
-    holds._start_threads(lambda: None)
-    replies = holds.run([prepare(99)._replace(deadline_ms=now_ms + timeout_ms)])
-    assert (not replies) == is_retried
+    assert holds.prepare(TxId.new(), ["at_commit", 1]).cause is AbortCause.VOTED_NO

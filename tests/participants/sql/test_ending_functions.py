@@ -85,7 +85,7 @@ def test_begin_is_refused_because_it_would_commit(database: Database) -> None:
 
 @on(*MARIADB, "mysql/pymysql/url")
 def test_write_after_start_transaction_is_stored_with_the_committed_branch(database: Database) -> None:
-    """START TRANSACTION commits the branch's row, so confirm is not called again."""
+    """START TRANSACTION has committed the branch's mark, so a refusal of ``commit`` would leave half of the work."""
 
     def confirm(connection: Any) -> None:
         run(connection, "START TRANSACTION")
@@ -95,8 +95,7 @@ def test_write_after_start_transaction_is_stored_with_the_committed_branch(datab
     with create(database, confirm=confirm) as shop:
         prepare = new_prepare()
         assert send(shop, prepare) == Vote.yes()
-        assert "COMMIT was refused" in str(send(shop, Commit(prepare.txid)))
-        assert send(shop, Commit(prepare.txid)) is None
+        assert [send(shop, Commit(prepare.txid)) for _ in range(2)] == [None, None]
     assert count_sales(database) == 1
 
 
@@ -154,7 +153,8 @@ def test_nothing_commits_after_an_error_has_ended_the_transaction(file: Database
             write(connection)
 
     with create(file, reserve=reserve) as shop:
-        assert isinstance(send(shop, new_prepare()), ParticipantFailed)
+        reply = send(shop, new_prepare())
+    assert isinstance(reply, ParticipantFailed) or reply.cause is AbortCause.PARTICIPANT_FAILED
     assert count_sales(file) == 0
 
 

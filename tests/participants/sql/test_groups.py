@@ -19,6 +19,7 @@ from raftcoord.databases.protocols import SqlError, Statement
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Prepare, Request
+from raftcoord.participants.sql.local_transaction import LocalTransaction
 from raftcoord.participants.sql.records import Records
 from raftcoord.types import TxId, Vote, VoteKind
 from tests.databases.proxy import Proxy
@@ -168,14 +169,16 @@ def test_branch_that_another_instance_changes_during_a_group_is_exact(
 def test_deadlock_between_groups_pauses_them(
     instances: list[Counter],
     declines_errors: bool,
-    sent: list[str],
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def count_commits(instance: Counter) -> int:
-        sent.clear()
-        serve(instance, prepare(1), prepare(2))
-        return sent.count("COMMIT")
+        commits = []
+        commit = LocalTransaction.commit
+        with monkeypatch.context() as patched:
+            patched.setattr(LocalTransaction, "commit", lambda *given: commits.append(commit(*given)))
+            serve(instance, prepare(1), prepare(2))
+        return len(commits)
 
     caplog.set_level(logging.INFO, "raftcoord.participants")
     monkeypatch.setattr("raftcoord.participants.database.monotonic", lambda: 1.0)
@@ -255,11 +258,11 @@ def commit_branches(participant: Counter, count: int) -> None:
     ("kind", "size", "expected"),
     [
         ("postgresql", 1, 6),
-        ("postgresql", 20, 84),
+        ("postgresql", 20, 83),
         ("mariadb", 1, 6),
-        ("mariadb", 20, 84),
+        ("mariadb", 20, 83),
         ("mysql", 1, 17),
-        ("mysql", 20, 170),
+        ("mysql", 20, 169),
     ],
 )
 @pytest.mark.usefixtures("no_periodic_check")

@@ -6,7 +6,8 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
-from typing import Any, Final, NamedTuple, Self
+from itertools import takewhile
+from typing import Any, Final, Self
 
 from raftcoord import limits
 from raftcoord.databases import error_hooks
@@ -23,7 +24,7 @@ from raftcoord.databases.protocols import (
     Statement,
     to_text,
 )
-from raftcoord.databases.session import NO_BRANCH, BaseSession, DriverSession, execute
+from raftcoord.databases.session import NO_BRANCH, SAVEPOINT, BaseSession, DriverSession, execute
 from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, statement_timeout
 from raftcoord.databases.urls import INVALID_URL_MESSAGE, ConnectParams
 from raftcoord.errors import ConfigError
@@ -129,24 +130,28 @@ class MariaDbBase(BaseSession):
         """Return a cursor that returns rows as tuples."""
 
 
-class _HeldLock(NamedTuple):
-    name: str
-    """The named lock as a literal, or "" on Galera."""
-    release: list[str]
-    """The assignments that release it, and remove the holder's statement limit."""
-
-
 class MariaDbSyncSession(MariaDbBase, DriverSession):
     """The base class for synchronous MariaDB and MySQL sessions."""
 
     sends_commit_alone = True
     _accepts_wait_timeout = False
-    _is_rolled_back: Callable[[], bool]
+    commits_implicitly = True
+    _own_row = ""
+    """The condition that finds the marked row of the last function."""
+    _is_row_stored: bool | None = None
+    """Whether that row has survived the end of the function's transaction, or None before such an end."""
+    _has_met_rollback = False
+    """Whether one of that function's errors has probably ended its transaction. An error has no server status."""
     _is_galera = False
     _lock_scope = ""
     """The name of the database that the connection had at its start."""
     _connection_id = 0
-    _held_lock: _HeldLock | None = None
+    _held_lock = ""
+    """The name of the lock that ``begin_sql`` has taken, as a literal, or ""."""
+    _releases: Sequence[str] = ()
+    """The assignments that release it, and remove the holder's statement limit."""
+    _holds_writes = False
+    """Whether ``begin_sql`` has turned autocommit off."""
     _init_command = ""
     """The URL's init_command, if ``apply_default_isolation`` runs it instead of the driver."""
     _isolation_check = ""
@@ -244,41 +249,57 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         return error.code == instance_lock.OUT_OF_RANGE
 
     @contextlib.contextmanager
-    def hold_writes(self, is_rolled_back: Callable[[], bool]) -> Iterator[None]:
-        """Turn autocommit off as soon as an error has rolled the transaction back.
+    def hold_writes(self) -> Iterator[None]:
+        """Keep autocommit off if a function reconnects. ``begin_sql`` turns it off for the current server session."""
+        if not self.driver_begins:
+            self._suspend_autocommit()
+        yield
+        try:
+            self._resume_autocommit()
+        except ConnectionLost:  # the requests are done, but the new server session lacks raftcoord's settings
+            self.close()
 
-        It cannot be off from the start. The writes that follow DDL would then form a transaction, which a deadlock or a
-        crash would undo, although the function is not called again.
-        """
-        self._is_rolled_back = is_rolled_back
-        if self.driver_begins:  # autocommit is off, as in the ORM's own transactions
-            yield
+    def begin_function(self, on_error: Callable[[Exception], None], own_row: str) -> None:
+        self._own_row = own_row
+        self._is_row_stored = None
+        self._has_met_rollback = False
+        super().begin_function(on_error, own_row)
+
+    def record_error(self, error: Exception) -> None:
+        # A lock timeout usually leaves the transaction open. A lookup would then disturb the function.
+        self._has_met_rollback |= (
+            self._error_code(error) in _ROLLBACK_CODES and self._error_code(error) != _LOCK_WAIT_TIMEOUT
+        )
+        super().record_error(error)
+
+    def _has_lost_transaction(self) -> bool:
+        """After the transaction's end, look up whether that was a rollback. A commit must not stop the function."""
+        if self._is_row_stored is None and (self._has_met_rollback or not self._reports_transaction()):
+            self._is_row_stored = True  # the lookup passes here too
+            with contextlib.suppress(SqlError, ConnectionLost):  # as after LOCK TABLES, which has committed the row
+                self._is_row_stored = self._find_own_row()
+        return self._is_row_stored is False
+
+    def _refuse(self, method: str) -> None:
+        """A function that has committed its row has its own transactions. A refusal would leave its work incomplete."""
+        if self.on_error is None:
             return
-        is_watching = True
-
-        def on_error(error: Exception) -> None:
-            nonlocal is_watching
-            self.record_error(error)
-            if not is_watching or not self.can_roll_back(error):
-                return
-            is_watching = False  # these statements can fail too
+        with contextlib.suppress(SqlError, ConnectionLost):
             try:
-                # A lock timeout usually leaves the transaction open. The lookup would then disturb the function.
-                if not self._is_transaction_open() and is_rolled_back():
-                    execute(self, "SET autocommit = 0")
-                else:
-                    is_watching = True
-            except SqlError, ConnectionLost:
-                self.close()
+                execute(self, f"RELEASE {SAVEPOINT}")
+            except SqlError:
+                if self._find_own_row():
+                    return
+        super()._refuse(method)
 
-        self._suspend_autocommit()
-        with self._watch_errors(on_error):
-            yield
-        self._resume_autocommit()
+    def _reports_transaction(self) -> bool:
+        """Return whether the server's last status has shown an open transaction. True if the driver hides it."""
+        return bool(getattr(self.connection, "server_status", _IN_TRANSACTION) & _IN_TRANSACTION)
 
-    def watch_function(self) -> AbstractContextManager[None]:
-        """Watch an ORM's connection. ``hold_writes`` already watches any other."""
-        return self._watch_errors(self.record_error) if self.driver_begins else contextlib.nullcontext()
+    def _find_own_row(self) -> bool:
+        """A locking read neither uses a snapshot nor takes one."""
+        sql = f"SELECT 1 FROM {self.schema_prefix}raftcoord_branches WHERE {self._own_row} FOR UPDATE"
+        return bool(execute(self, sql, reads=True).rows)
 
     def is_own_lock_timeout(self, error: Exception, elapsed_s: float) -> bool:
         """MariaDB's NOWAIT has the same code. The server's timeout is a whole number of seconds."""
@@ -289,12 +310,12 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
 
     def was_rolled_back(self) -> bool:
         try:
-            return self.is_closed() or self._is_rolled_back()
+            return self.is_closed() or not self._find_own_row()
         except SqlError, ConnectionLost:  # the caller then closes the connection, which rolls back
             return True
 
-    def _watch_errors(self, on_error: error_hooks.OnError) -> AbstractContextManager[None]:
-        return error_hooks.watch_cursors(self.connection, on_error, self.record_start)
+    def _watch_statements(self) -> AbstractContextManager[None]:
+        return error_hooks.watch_cursors(self.connection, self.record_error, self.record_start)
 
     def combine_statements(self) -> None:
         if self.dialect is DATABASE.dialect:  # MySQL has compound statements only in stored programs
@@ -313,40 +334,39 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
                 raise
             self._wait_timeout_s_max = 0
 
-    def defer_expiry(self, work_ms: int) -> list[str]:
-        if not (self.at_once and self._accepts_wait_timeout):  # a refusal would fail the caller's statement too
-            return super().defer_expiry(work_ms)
-        limit_s = self._idle_limit_s(work_ms)
-        sql = f"SET {self._replace_wait_timeout_sql(limit_s)}"
-        self.expires_after_s = limit_s
-        return [sql]
-
-    def stop_expiring(self) -> None:
-        if self._held_lock is None:  # otherwise, a function is reading from its participant
-            self.end_request()
-
     def inspect_server(self) -> None:
         ((database, number),) = execute(self, "SELECT HEX(DATABASE()), CONNECTION_ID()", reads=True).rows
         self._lock_scope = to_text(database)
+        self.schema_prefix = f"`{bytes.fromhex(self._lock_scope).decode().replace('`', '``')}`."
         self._connection_id = int(number)
         rows = execute(self, "SHOW SESSION VARIABLES LIKE 'wsrep_on'", reads=True).rows
         self._is_galera = any(to_text(value) == "ON" for _, value in rows)
         self._inspect_isolation()
 
-    def lock_sql(self, lock: InstanceLock, work_ms: int) -> list[str]:
+    def begin_sql(self, lock: InstanceLock | None, work_ms: int, wait_ms: int, *, for_functions: bool) -> list[str]:
+        """With autocommit off, the writes that follow a rollback or a commit wait in a new transaction."""
         is_mysql = self.dialect is MYSQL.dialect
-        name = "" if self._is_galera else instance_lock.name_sql(lock, self._lock_scope)
-        acquire = [instance_lock.acquire_sql(name, lock.wait_ms, is_mysql=is_mysql)] if name else []
-        release = [instance_lock.release_sql(name)] if name else []
+        self._holds_writes = for_functions and not self.driver_begins
+        assignments = ["@@session.autocommit = 0"] if self._holds_writes else []
+        self._releases = releases = []
+        if lock is not None and not self._is_galera:
+            self._held_lock = instance_lock.name_sql(lock.participant, self._lock_scope)
+            assignments.append(instance_lock.acquire_sql(self._held_lock, lock.wait_ms, is_mysql=is_mysql))
+            releases.append(instance_lock.release_sql(self._held_lock))
         if not self._accepts_wait_timeout:  # a refusal must not fail the statement that takes the lock
             self.expire_when_idle(work_ms)
         if self._accepts_wait_timeout and (limit_s := self._idle_limit_s(work_ms)):
-            limit, no_limit = instance_lock.limit_statements_sql(_work_limit_s(work_ms), is_mysql=is_mysql)
-            acquire += [self._replace_wait_timeout_sql(limit_s), limit]
-            release.append(no_limit)
+            assignments.append(self._replace_wait_timeout_sql(limit_s))
             self.expires_after_s = limit_s
-        self._held_lock = _HeldLock(name, release)
-        statements = [f"SET {', '.join(acquire)}"] if acquire else []
+            if lock is not None:
+                limit, no_limit = instance_lock.limit_statements_sql(_work_limit_s(work_ms), is_mysql=is_mysql)
+                assignments.append(limit)
+                releases.append(no_limit)
+        statements = [] if self.driver_begins else [self.database.statements.own.begin]
+        if assignments:
+            statements.append(f"SET {', '.join(assignments)}")
+        if lock is None:
+            return statements
         if self.driver_begins and self.has_early_snapshot and self.at_once:  # others look up, and then begin again
             statements.append(instance_lock.DROP_SNAPSHOT)
         return [*statements, *self.relock_sql(lock)]
@@ -360,33 +380,31 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         return error.code == instance_lock.OUT_OF_RANGE
 
     def end_request(self) -> None:
-        if self.early_response is not None:  # the next request has begun
-            return
         for sql in self._end_request_sql():
             execute(self, sql)
         self._forget_request()
 
     def _end_request_sql(self) -> list[str]:
-        """Return the statement that removes the idle limit, releases the lock and checks the level, if any is due."""
-        assignments = []
+        """Return the statement that undoes ``begin_sql`` and checks the level, if any is due. It can commit."""
+        assignments = ["@@session.autocommit = 1"] if self._holds_writes else []
         if self.expires_after_s < math.inf:
             assignments.append(self._replace_wait_timeout_sql(self._wait_timeout_s_max))
-        if self._held_lock is not None:
-            assignments += self._held_lock.release
+        assignments += self._releases
         if self._has_postponed_check:
             assignments.append(self._isolation_check)
         return [f"SET {', '.join(assignments)}"] if assignments else []
 
     def _forget_request(self) -> None:
         self.expires_after_s = math.inf
-        self._held_lock = None
-        self._has_postponed_check = False
+        self._held_lock = ""
+        self._releases = ()
+        self._holds_writes = self._has_postponed_check = False
 
     def make_lock_breaker(self) -> Callable[[DriverSession], None] | None:
         """The server detects a closed connection only after the running statement has ended."""
-        if self._held_lock is None or not self._held_lock.name:
+        if not self._held_lock:
             return None
-        is_holder = f"SELECT IS_USED_LOCK({self._held_lock.name}) = {self._connection_id}"
+        is_holder = f"SELECT IS_USED_LOCK({self._held_lock}) = {self._connection_id}"
         kill = f"KILL {self._connection_id}"
 
         def break_lock(other: DriverSession) -> None:
@@ -472,15 +490,16 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         return result
 
     def _execute_combined(self, statement: Statement) -> Result:
-        """Send the leading statements separately, until the rest can share a round trip."""
-        ends_function = statement.sql == "COMMIT" and statement.ahead[-1].startswith("RELEASE ")
-        if ends_function and self.driver_begins and self.can_share_commit():
-            return self._commit_in_compound(statement.ahead)
+        """Send each run of statements that a compound statement can hold in one round trip, and any other alone."""
         parts = [*statement.ahead, statement.sql]
         while len(parts) > 1:
-            if all(sql.startswith(COMBINABLE) for sql in parts):
+            leading = list(takewhile(lambda sql: sql.startswith(COMBINABLE), parts))
+            if len(leading) == len(parts):
                 return self._execute_compound(parts, reads=statement.reads)
-            self.execute(Statement(parts.pop(0)))
+            if parts[len(leading) :] == ["COMMIT"] and self.driver_begins and self.can_share_commit():
+                return self._commit_in_compound(leading)
+            self.execute(Statement(pipeline.compound_sql(leading) if len(leading) > 1 else parts[0]))
+            del parts[: max(len(leading), 1)]
         return self.execute(statement._replace(ahead=()))
 
     def _execute_compound(self, parts: list[str], *, reads: bool) -> Result:

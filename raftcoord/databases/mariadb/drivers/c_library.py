@@ -92,12 +92,12 @@ class MariaDbSession(MariaDbSyncSession):
         return bool(self.connection.autocommit)
 
     @contextlib.contextmanager
-    def _watch_errors(self, on_error: error_hooks.OnError) -> Iterator[None]:
+    def _watch_statements(self) -> Iterator[None]:
         def turn_autocommit_off() -> None:
             self.connection.autocommit = False
 
         # ``_suspend_autocommit`` has no effect here, because this driver applies no mode to a new server session.
-        with super()._watch_errors(on_error), error_hooks.watch_reconnects(self.connection, turn_autocommit_off):
+        with super()._watch_statements(), error_hooks.watch_reconnects(self.connection, turn_autocommit_off):
             yield
 
     def is_closed(self) -> bool:

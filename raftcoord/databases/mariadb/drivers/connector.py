@@ -82,12 +82,15 @@ class ConnectorSession(MariaDbSyncSession):
         lacks_code = self._error_code(error) == -1 and type(error.__cause__).__name__ == "MySQLInterfaceError"
         return lacks_code or super().can_roll_back(error)
 
+    def _reports_transaction(self) -> bool:
+        return bool(self._inner.in_transaction)
+
     @contextlib.contextmanager
-    def _watch_errors(self, on_error: error_hooks.OnError) -> Iterator[None]:
+    def _watch_statements(self) -> Iterator[None]:
         readers = ["cmd_query", "next_result"] if hasattr(self._inner, "_cmysql") else ["_handle_result"]
         with (
             error_hooks.watch_starts(self.connection, ["cmd_query", "cmd_stmt_execute"], self.record_start),
-            error_hooks.watch_methods(self.connection, [*readers, "cmd_stmt_execute", "get_rows"], on_error),
+            error_hooks.watch_methods(self.connection, [*readers, "cmd_stmt_execute", "get_rows"], self.record_error),
         ):
             yield
 

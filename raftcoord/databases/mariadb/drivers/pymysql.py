@@ -1,7 +1,7 @@
 """The session for PyMySQL, which can send several queries in one write."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
@@ -72,10 +72,10 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
         return results.keep_result(self.connection)
 
     @contextlib.contextmanager
-    def _watch_errors(self, on_error: error_hooks.OnError) -> Iterator[None]:
+    def _watch_statements(self) -> Iterator[None]:
         with (
             error_hooks.watch_starts(self.connection, ["_execute_command"], self.record_start),
-            error_hooks.watch_methods(self.connection, ["_read_packet"], on_error),
+            error_hooks.watch_methods(self.connection, ["_read_packet"], self.record_error),
         ):
             yield
 
@@ -83,12 +83,11 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
         super().combine_statements()
         if self.at_once and not self.driver_begins:
             with statement_timeout(self, PROBE_TIMEOUT_S):  # a proxy may read only the first query
-                responses = self._run_pipeline([*pipeline.begin_sql(["DO 0"]), *pipeline.commit_sql([])])
+                responses = self._run_pipeline([_START, pipeline.compound_sql(["COMMIT"]), "ROLLBACK"])
             self._accepts_pipeline = all(isinstance(each, Result) for each in responses)
 
     def _can_use_pipeline(self, statements: Sequence[str]) -> bool:
-        """Autocommit is off if a function has lost its transaction; see ``hold_writes``."""
-        if not (self._accepts_pipeline and pipeline.is_idle(self.connection) and self.is_autocommit()):
+        if not (self._accepts_pipeline and pipeline.is_idle(self.connection)):
             return False
         is_short = sum(map(len, statements)) <= pipeline.SQL_LENGTH_MAX
         return is_short and all(sql.startswith(COMBINABLE) for sql in statements)
@@ -97,36 +96,42 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
         """Galera can replay a COMMIT that has lost a conflict, so there it stays outside compound statements."""
         return super().can_share_commit() or (self._can_use_pipeline([]) and not self._is_galera)
 
-    def can_chain(self) -> bool:
-        return self.can_share_commit() and not (self.driver_begins or self.has_early_snapshot)
+    def can_chain(self, ahead: Sequence[str]) -> bool:
+        return not (self._is_galera or self.has_early_snapshot) and self._can_use_pipeline(ahead)
 
     def execute(self, statement: Statement) -> Result:
-        if statement.sql == "COMMIT" and self.can_share_commit() and self._can_use_pipeline(statement.ahead):
-            return self._commit_and_end_request(statement)
+        if statement.sql == "COMMIT" and not self._is_galera and self._can_use_pipeline(statement.ahead):
+            return self._commit_and_end_request(statement.ahead)
         if statement.ahead and statement.ahead[0] == _START:
             rest = [*statement.ahead[1:], statement.sql]
             adds_counts = not statement.reads and any(sql.startswith(WRITES) for sql in rest[:-1])
             if self._can_use_pipeline(rest) and not adds_counts:
-                return _raise_if_failed(_combine_responses(self._run_pipeline(pipeline.begin_sql(rest))))
+                return _raise_if_failed(_combine_responses(self._run_pipeline([_START, pipeline.compound_sql(rest)])))
         return super().execute(statement)
 
-    def _commit_and_end_request(self, statement: Statement) -> Result:
-        """Commit, do the work of ``end_request``, and send ``statement.following``, in one round trip."""
-        queries = pipeline.commit_sql(statement.ahead)
-        ending = self._end_request_sql()
-        if statement.following is None:
-            committed, *later = self._run_pipeline([*queries, *ending])
-            if isinstance(_combine_responses(later), Result):  # otherwise, ``end_request`` repeats it
-                self._forget_request()
-        else:
+    def _commit_and_end_request(self, ahead: Sequence[str]) -> Result:
+        """Commit if ``ahead`` succeeds, or else roll back, and do the work of ``end_request``, in one round trip."""
+        ending = ["ROLLBACK", *self._end_request_sql()]
+        committed, *later = self._run_pipeline([pipeline.compound_sql([*ahead, "COMMIT"]), *ending])
+        if isinstance(_combine_responses(later), Result):  # otherwise, ``end_request`` repeats it
             self._forget_request()
-            following = statement.following()
-            queries += pipeline.begin_sql([*ending, *following.ahead[1:], following.sql])
-            committed, *later = self._run_pipeline(queries)
-            self.early_response = _combine_responses(later)
-        if isinstance(committed, SqlError) and committed.code in INTERRUPTED_CODES:
-            raise ConnectionLost(f"{self._title} has interrupted a COMMIT: {committed}")
-        return _raise_if_failed(committed)
+        return self._check_commit(committed)
+
+    def commit_and_begin(self, ahead: Sequence[str], make_opening: Callable[[], Statement]) -> Result | SqlError:
+        self._holds_writes = False  # autocommit stays off. Turning it on would commit, even after ``ahead`` has failed
+        ending = self._end_request_sql()
+        self._forget_request()
+        opening = make_opening()
+        statements = [*ending, *opening.ahead[1:], opening.sql]  # so would START TRANSACTION
+        queries = [pipeline.compound_sql([*ahead, "COMMIT"]), pipeline.compound_sql(statements)]
+        committed, response = self._run_pipeline(queries)
+        self._check_commit(committed)
+        return response
+
+    def _check_commit(self, response: Result | SqlError) -> Result:
+        if isinstance(response, SqlError) and response.code in INTERRUPTED_CODES:
+            raise ConnectionLost(f"{self._title} has interrupted a COMMIT: {response}")
+        return _raise_if_failed(response)
 
     def _run_pipeline(self, queries: Sequence[str]) -> list[Result | SqlError]:
         """Send the queries in one write, and return the response to each. Raises ConnectionLost."""

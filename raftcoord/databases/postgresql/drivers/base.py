@@ -40,6 +40,10 @@ The warning has no specific SQLSTATE, and its message is localized.
 PREPARED_STATEMENTS_MAX: Final = 64
 UNPREPARED_USES: Final = 12
 """How many statements with values run unprepared first. Preparing would slow down a short-lived connection."""
+_FORBID_COMMIT: Final = (
+    "DECLARE raftcoord CURSOR WITH HOLD FOR SELECT current_setting('raftcoord refuses COMMIT in a function')"
+)
+"""COMMIT runs the queries of held cursors. This one fails, which rolls the transaction back."""
 _UNBINDABLE_PATTERN: Final = re.compile(r"[\x00\ud800-\udfff]")
 
 
@@ -190,6 +194,7 @@ class PostgreSqlBase(BaseSession):
 class PostgreSqlSyncSession(PostgreSqlBase, DriverSession):
     """The base class for synchronous PostgreSQL sessions."""
 
+    allow_commit_sql = ("CLOSE ALL",)  # a function may have closed the cursor in the same way
     _user_timeout_ms = 0
     """The tcp_user_timeout that ``limit_silence`` has set, or 0."""
     _can_check_client = False
@@ -215,11 +220,6 @@ class PostgreSqlSyncSession(PostgreSqlBase, DriverSession):
         if any(to_text(name) == "tcp_user_timeout" for name, _ in changed):
             self._user_timeout_ms = limit_ms
 
-    def transaction_limits_sql(self, work_ms: int) -> list[str]:
-        idle = silence.lower_timeout_sql(silence.IDLE_TIMEOUT, max(work_ms, limits.SESSION_SILENT_MS))
-        longer = [f"SET LOCAL tcp_user_timeout = {work_ms}"] if 0 < self._user_timeout_ms < work_ms else []
-        return [*longer, f"SELECT {idle}"]
-
     def inspect_server(self) -> None:
         if not (self.driver_begins or self.requested_isolation):  # a driver sends its own level with each BEGIN
             level = execute(self, "SHOW default_transaction_isolation", reads=True).rows[0][0]
@@ -228,15 +228,35 @@ class PostgreSqlSyncSession(PostgreSqlBase, DriverSession):
             execute(self, f"SELECT {instance_lock.CHECK_CLIENT}")
             self._can_check_client = True
 
-    def lock_sql(self, lock: InstanceLock, work_ms: int) -> list[str]:
-        also = [instance_lock.limit_statements_sql(max(work_ms, limits.SESSION_SILENT_MS))]
-        if self._can_check_client:
-            also.append(instance_lock.CHECK_CLIENT)
-        if self._expects_read_committed:
-            return instance_lock.lock_at_read_committed_sql(lock, also)
-        if self.is_in_transaction():
-            return instance_lock.lock_after_listeners_sql(lock, also)
-        return instance_lock.lock_before_snapshot_sql(lock, also)
+    def begin_sql(self, lock: InstanceLock | None, work_ms: int, wait_ms: int, *, for_functions: bool) -> list[str]:
+        limits_sql = instance_lock.limits_sql(
+            wait_ms,
+            has_lock=lock is not None,
+            can_check_client=self._can_check_client,
+            extends_tcp_limit=0 < self._user_timeout_ms < work_ms,
+        )
+        times = {"wait": lock.wait_ms if lock else 0, "idle": max(work_ms, limits.SESSION_SILENT_MS), "work": work_ms}
+        statements = [] if self.driver_begins else ["BEGIN"]
+        if lock is None:
+            statements += self.fill_template(f"SELECT {limits_sql}", times)
+        elif self._expects_read_committed:
+            template = instance_lock.lock_at_read_committed_sql(lock.participant, limits_sql)
+            statements += self.fill_template(template, times)
+        elif self.is_in_transaction():
+            statements.append(instance_lock.lock_after_listeners_sql(lock.participant, limits_sql).format_map(times))
+        else:
+            statements.append(instance_lock.lock_before_snapshot_sql(lock.participant, limits_sql).format_map(times))
+        if for_functions:
+            statements.append(_FORBID_COMMIT)
+        return ["; ".join(statements)]
+
+    def end_function(self) -> None:
+        if self.has_ended():  # the function's own error would not say what to change
+            self._record_refusal("COMMIT or ROLLBACK")
+        self.on_error = None
+
+    def _has_lost_transaction(self) -> bool:
+        return self.has_ended()
 
     def is_isolation_change(self, error: SqlError) -> bool:
         return self._expects_read_committed and error.code == instance_lock.DIVISION_BY_ZERO

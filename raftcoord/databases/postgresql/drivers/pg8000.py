@@ -59,7 +59,7 @@ class Pg8000Session(PostgreSqlSyncSession):
             raise
         return made
 
-    def watch_function(self) -> contextlib.AbstractContextManager[None]:
+    def _watch_statements(self) -> contextlib.AbstractContextManager[None]:
         return error_hooks.watch_pg8000(self.connection, self.record_error, self.record_start)
 
     def handshake_pid(self) -> int:

@@ -1,7 +1,7 @@
 """The sessions for psycopg 3, synchronous and asynchronous."""
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from importlib import import_module
 from typing import Any, Final, Self
@@ -41,7 +41,8 @@ from raftcoord.databases.urls import INVALID_URL_MESSAGE
 from raftcoord.errors import ConfigError
 
 _ACTIVE: Final = 1
-"""PQTRANS_ACTIVE of PGTransactionStatusType (libpq-fe.h)."""
+_IN_TRANSACTION: Final = 2
+"""Values of PGTransactionStatusType (libpq-fe.h)."""
 _FATAL_ERROR: Final = 7
 """PGRES_FATAL_ERROR of ExecStatusType (libpq-fe.h)."""
 _PLAN_USES: Final = 1_000
@@ -179,7 +180,13 @@ class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
                 execute(self, sql)
         return True
 
-    def can_chain(self) -> bool:
+    def can_defer(self) -> bool:
+        conn = self.connection
+        return conn.pgconn.transaction_status == _IN_TRANSACTION and not (
+            conn.lock.locked() or conn.pgconn.pipeline_status
+        )
+
+    def can_chain(self, ahead: Sequence[str]) -> bool:
         return self._expects_read_committed and self.can_defer()
 
     def reserve(self) -> None:
@@ -217,33 +224,30 @@ class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
 
     def _read_rows(self, statement: Statement) -> Result:
         """Like ``read_result``, but also returns the rows of the last statement."""
-        conn = self.connection
-        return self._load_rows(statement, conn.wait(_import_psycopg().generators.execute(conn.pgconn)))
-
-    def _commit_and_begin(self, commit: Statement, following: Statement) -> Result:
-        """Send both statements at once. The server skips the second if the first fails."""
         psycopg, conn = _import_psycopg(), self.connection
-        self.send(following._replace(ahead=(*commit.ahead, commit.sql, *following.ahead)))
-        results: list[Any] = []
-        try:
-            results = conn.wait(psycopg.generators.execute(conn.pgconn))
-            self.early_response = self._load_rows(following, results)
-        except psycopg.Error as error:
-            failure = translate_error(error, error.sqlstate)
-            if isinstance(failure, ConnectionLost) or not any(each.command_status == b"COMMIT" for each in results):
-                raise failure from error
-            failure.__cause__ = error
-            self.early_response = failure
-        return Result([], "COMMIT", -1)
-
-    def _load_rows(self, statement: Statement, results: list[Any]) -> Result:
-        psycopg, conn = _import_psycopg(), self.connection
+        results = conn.wait(psycopg.generators.execute(conn.pgconn))
         result = _last_result(results, conn)
         if not (statement.reads and results[-1].ntuples):
             return result
         loader = psycopg.adapt.Transformer(conn)
         loader.set_pgresult(results[-1])
         return result._replace(rows=loader.load_rows(0, results[-1].ntuples, tuple))
+
+    def commit_and_begin(self, ahead: Sequence[str], make_opening: Callable[[], Statement]) -> Result | SqlError:
+        """The server skips the opening if the commit fails."""
+        psycopg, conn = _import_psycopg(), self.connection
+        opening = make_opening()
+        results: list[Any] = []
+        try:
+            conn.pgconn.send_query("; ".join((*ahead, "COMMIT", *opening.ahead, opening.sql)).encode())
+            results = conn.wait(psycopg.generators.execute(conn.pgconn))
+            return _last_result(results, conn)
+        except psycopg.Error as error:
+            failure = translate_error(error, error.sqlstate)
+            if isinstance(failure, ConnectionLost) or not any(each.command_status == b"COMMIT" for each in results):
+                raise failure from error
+            failure.__cause__ = error
+            return failure
 
     def discard_prepared_statements(self) -> None:
         if self.connection.prepare_threshold is None:
@@ -261,7 +265,7 @@ class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
     def fileno(self) -> int:
         return int(self.connection.pgconn.socket)
 
-    def watch_function(self) -> contextlib.AbstractContextManager[None]:
+    def _watch_statements(self) -> contextlib.AbstractContextManager[None]:
         return error_hooks.watch_psycopg(self.connection, self.record_error, self.record_start)
 
     def discard_notifications(self) -> None:
@@ -302,8 +306,6 @@ class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
             raise translate_error(error, error.sqlstate) from error
 
     def execute(self, statement: Statement) -> Result:
-        if statement.following is not None:
-            return self._commit_and_begin(statement, statement.following())
         if statement.values and not self._can_bind_values(statement):
             statement = inline_values(statement)
         if not (statement.reads or statement.values):

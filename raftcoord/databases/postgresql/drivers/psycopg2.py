@@ -60,7 +60,7 @@ class Psycopg2Session(PostgreSqlSyncSession):
             raise ConnectionLost(f"{translate_error(error, None)} ({logins.ADVICE})") from None
         return cls(made)
 
-    def watch_function(self) -> contextlib.AbstractContextManager[None]:
+    def _watch_statements(self) -> contextlib.AbstractContextManager[None]:
         return self._cursors.watch()
 
     def watch_use(self, on_use: Callable[[], None]) -> contextlib.AbstractContextManager[None]:

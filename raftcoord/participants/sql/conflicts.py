@@ -11,11 +11,8 @@ that the function has set, and a deadlock in PostgreSQL, which ends only a savep
 A function whose COMMIT or ROLLBACK was refused fails, even if it has caught the refusal.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
-from raftcoord._internal.env import monotonic
 from raftcoord.databases.failures import transient_cause, unwrap_error
 from raftcoord.databases.protocols import SqlError
 from raftcoord.databases.session import DriverSession
@@ -25,28 +22,7 @@ _CLOCK_MARGIN: Final = 1.1
 """A factor for measured times, because the server's clock can be faster than ours."""
 
 
-@contextmanager
-def raise_caught_conflict(session: DriverSession) -> Iterator[None]:
-    """Raise the conflict or refusal of one of the block's statements, even if the block has caught or replaced it."""
-    errors: list[tuple[Exception, float]] = []
-    session.record_start()
-    session.on_error = lambda error: errors.append((error, monotonic() - session.statement_started_at))
-    try:
-        try:
-            with session.watch_function(), session.protect_transaction():
-                yield
-        finally:
-            session.on_error = None
-    except Exception as error:
-        deciding = None if transient_cause(error) else _choose_error(session, errors)
-        if deciding is None or deciding is error:
-            raise
-        raise deciding  # noqa: B904 - the function's own error did not cause it, and stays as its context
-    if (deciding := _choose_error(session, errors)) is not None:
-        raise deciding
-
-
-def _choose_error(session: DriverSession, errors: list[tuple[Exception, float]]) -> Exception | None:
+def choose_error(session: DriverSession, errors: list[tuple[Exception, float]]) -> Exception | None:
     """Return a conflict before a refusal, because a function often calls ``rollback`` only after a conflict."""
     refusals = (error for error, _ in errors if isinstance(error, LocalProtocolError))
     return _find_conflict(session, errors) or next(refusals, None)
