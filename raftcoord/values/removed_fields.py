@@ -12,7 +12,6 @@ list the fields that had such a default, only an empty value that was certainly 
 
 import re
 from collections.abc import Callable, Iterator
-from functools import cache
 from typing import Any, Final
 
 from raftcoord.types import Payload
@@ -38,11 +37,16 @@ def check_removed(field: RemovedField) -> None:
 
 def watch_payload(state: list[Any], read_sent: Callable[[], Payload]) -> Callable[[RemovedField], None]:
     """Return the function that judges a field of the payload that has the stored ``state``."""
-    find_sent = cache(lambda: set(_find_sent(["instance", "", *state], read_sent())))
+    sent: set[tuple[int, str]] | None = None
 
     def check(field: RemovedField) -> None:
+        nonlocal sent
         attributes, _, listed, *_ = InstanceState(*field.state)
-        _judge(field, is_given=field.name in listed if listed else (id(attributes), field.name) in find_sent())
+        if listed:
+            return _judge(field, is_given=field.name in listed)
+        if sent is None:
+            sent = set(_find_sent(["instance", "", *state], read_sent()))
+        return _judge(field, is_given=(id(attributes), field.name) in sent)
 
     return check
 

@@ -11,8 +11,8 @@ from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from raftcoord.types import Payload
-from raftcoord.values.defaults import find_fields_with_default, get_empty_defaults
-from raftcoord.values.plain import EXACT_LEAVES, is_model, is_struct
+from raftcoord.values.layouts import get_layout
+from raftcoord.values.plain import EXACT_LEAVES
 
 ROWS_MIN: Final = 8
 """For fewer items, the checks cost more than they save."""
@@ -26,16 +26,18 @@ _get_listed: Final = itemgetter(4)
 _get_extras: Final = itemgetter(5)
 
 
-def encode_rows(items: Sequence[Any], first: list[Any], fields: tuple[str, ...]) -> tuple[list[Payload], int] | None:
+def encode_rows(items: Sequence[Any], first: list[Any]) -> tuple[list[Payload], int] | None:
     """Return the snapshots of ``items``, and the length of their text and binary values.
 
-    ``first`` is the snapshot of another instance of their class, which has ``fields``. The results share its parts.
+    ``first`` is the snapshot of another instance of their class. The results share its parts.
     """
     tag, name, attributes, private, listed, extras, computed, unset, _ = first
     kind = type(items[0])
+    layout = get_layout(kind)
+    fields = tuple(layout.fields)
     if tuple(attributes) != fields or issubclass(kind, tuple):
         return None
-    if is_model(kind) and (unset or private or extras or _has_more_state(items)):
+    if layout.is_model and (unset or private or extras or _has_more_state(items)):
         return None
     rows = _read_attributes(items, fields)
     if rows is None:
@@ -45,8 +47,8 @@ def encode_rows(items: Sequence[Any], first: list[Any], fields: tuple[str, ...])
         return None
     if max([each.bit_length() for each in values if type(each) is int], default=0) >= 64:
         return None
-    each_listed = _list_set_fields(items, listed) if is_model(kind) else repeat(listed)
-    each_defaults = map(find_fields_with_default, items) if get_empty_defaults(kind) else repeat([])
+    each_listed = _list_set_fields(items, listed) if layout.is_model else repeat(listed)
+    each_defaults = map(layout.find_fields_with_default, items) if layout.empty_defaults else repeat([])
     snapshots: list[Payload] = [
         [tag, name, row, private, row_listed, extras, computed, unset, defaults]
         for row, row_listed, defaults in zip(rows, each_listed, each_defaults, strict=False)
@@ -76,7 +78,8 @@ def _read_attributes(items: Sequence[Any], fields: tuple[str, ...]) -> list[dict
 def _list_set_fields(models: Sequence[Any], usual: list[str]) -> list[list[str]]:
     """Return the fields of each model that were set. Models share the list ``usual``, which saves time in the GC."""
     usual_set = set(usual)
-    return [usual if given == usual_set else sorted(given) for given in map(attrgetter("model_fields_set"), models)]
+    each_given = map(attrgetter("__pydantic_fields_set__"), models)
+    return [usual if given == usual_set else sorted(given) for given in each_given]
 
 
 def _has_more_state(models: Sequence[Any]) -> bool:
@@ -93,19 +96,19 @@ def find_class_name(snapshots: Sequence[Payload]) -> str | None:
     return None if others else name
 
 
-def restore_rows(
-    snapshots: Sequence[Payload], kind: Any, fields: tuple[str, ...], validate: Callable[[], Any] | None
-) -> list[Any] | None:
+def restore_rows(snapshots: Sequence[Payload], kind: Any, validate: Callable[[], Any] | None) -> list[Any] | None:
     """Return the instances of ``kind``. ``validate`` returns the same items from the revalidated payload."""
+    layout = get_layout(kind)
+    fields = tuple(layout.fields)
     rows = list(map(_get_attributes, snapshots))
     if set(map(tuple, rows)) != {fields} or issubclass(kind, tuple):
         return None
     if not EXACT_LEAVES.issuperset(map(type, chain.from_iterable(map(dict.values, rows)))):
         return None
-    if is_model(kind):
+    if layout.is_model:
         return None if kind.__private_attributes__ else _restore_models(snapshots, kind)
     put: Callable[[Any, str, Any], None]
-    if is_struct(kind):
+    if layout.is_struct:
         import msgspec
 
         if validate is None:

@@ -8,10 +8,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final
 
 from raftcoord.values.modules import get_namespace
+from raftcoord.values.plain import CLASSES_CACHED_MAX
 
 _CONTENT_GETTERS: Final[dict[type, Callable[[Any], Any]]] = {
     OrderedDict: lambda value: dict(OrderedDict.items(value)),
@@ -46,6 +48,7 @@ class AttributeDict(dict[Any, Any]):
             raise AttributeError(f"the stored dict has no item {name!r}") from None
 
 
+@lru_cache(CLASSES_CACHED_MAX)
 def find_builtin_base(kind: type) -> Any:
     """Return the built-in type from which instances of ``kind`` can be rebuilt, or None."""
     if issubclass(kind, Enum) or hasattr(kind, "__del__"):

@@ -21,7 +21,7 @@ from enum import Enum, Flag, auto
 from functools import partial, reduce
 from itertools import islice
 from operator import or_
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -29,8 +29,8 @@ from raftcoord._internal.logs.log_once import warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 from raftcoord.values import modules, rows, subclasses
-from raftcoord.values.defaults import find_fields_with_default
-from raftcoord.values.plain import EXACT_LEAVES, SCALAR_TYPES, is_model, is_struct
+from raftcoord.values.layouts import get_layout, has_fields
+from raftcoord.values.plain import EXACT_LEAVES, SCALAR_TYPES
 
 _log: Final = logging.getLogger("raftcoord.values")
 
@@ -156,7 +156,6 @@ class SnapshotEncoder:
         self._detail = detail
         self._enclosing: set[int] = set()
         self._reusable: dict[int, tuple[object, Payload, int, int]] = {}
-        self._field_names: dict[type, tuple[str, ...]] = {}
         self._items = self._text_bytes = self._repeated_items = 0
         self.has_more_data = False
         """Whether a DetailLevel.DATA snapshot differs from the DetailLevel.BASIC snapshot."""
@@ -208,16 +207,17 @@ class SnapshotEncoder:
         kind = type(value)
         name = _ATTRIBUTE_DICT if kind is subclasses.AttributeDict else f"{kind.__module__}:{kind.__qualname__}"
         has_names = self._detail is DetailLevel.TYPES and not self._is_payload
-        if _has_fields(kind) and (self._is_payload or _find_class(name) is kind):
+        if has_fields(kind) and (self._is_payload or _find_class(name) is kind):
             if isinstance(value, Enum):
                 return ["enum", _append_member_names(name, value) if has_names else name, self.encode(value.value)]
-            if _is_named_tuple(kind):
+            layout = get_layout(kind)
+            if layout.is_named_tuple:
                 snapshot = ["instance", name, self._encode_attributes(value._asdict())]
                 snapshot = self._describe_fields(snapshot, value, value._fields)
                 if subclasses.get_attributes(value):
                     return self._handle_lossy_value(value, snapshot, "without its other attributes; use a dataclass")
                 return snapshot
-            if is_model(kind):
+            if layout.is_model:
                 private = self._encode_attributes(value.__pydantic_private__ or {})
                 snapshot = [
                     "instance",
@@ -229,10 +229,10 @@ class SnapshotEncoder:
                 if value.__pydantic_extra__ and self._detail is not DetailLevel.BASIC:
                     self.has_more_data = True
                     snapshot.append(self._encode_attributes(value.__pydantic_extra__))
-                return self._describe_fields(snapshot, value, self._get_field_names(kind))
-            fields = {field: getattr(value, field) for field in self._get_field_names(kind) if hasattr(value, field)}
+                return self._describe_fields(snapshot, value, layout.fields)
+            fields = {field: getattr(value, field) for field in layout.fields if hasattr(value, field)}
             attributes = self._encode_attributes(fields | getattr(value, "__dict__", {}))
-            if is_struct(kind) and self._detail is DetailLevel.COPY:
+            if layout.is_struct and self._detail is DetailLevel.COPY:
                 return _CopiedValue(Restorer().restore_instance(kind, [attributes], value.__copy__))
             snapshot = ["instance", name, attributes]
             if has_names and (len(attributes) > len(fields) or hasattr(kind, "__post_init__")):
@@ -250,21 +250,15 @@ class SnapshotEncoder:
             else self._encode_subclass(value, name)
         )
 
-    def _get_field_names(self, kind: type) -> tuple[str, ...]:
-        if kind not in self._field_names:
-            self._field_names[kind] = tuple(_get_field_defaults(kind))
-        return self._field_names[kind]
-
     def _encode_items(self, collection: Collection[Any]) -> list[Payload]:
         if not self._describes_fields or type(collection) not in (list, tuple) or len(collection) < rows.ROWS_MIN:
             return [self.encode(each) for each in collection]
         head, *others = collection
         first = self.encode(head)
         if rows.is_described_instance(first) and set(map(type, others)) == {type(head)}:
-            fields = self._get_field_names(type(head))
-            items_per_row = 1 + len(fields)
+            items_per_row = 1 + len(get_layout(type(head)).fields)
             is_reusable = items_per_row >= _REUSED_ITEMS_MIN
-            if not is_reusable and (encoded := rows.encode_rows(others, first, fields)):
+            if not is_reusable and (encoded := rows.encode_rows(others, first)):
                 snapshots, text_bytes = encoded
                 self._add_to_size(len(others) * items_per_row, text_bytes)
                 return [first, *snapshots]
@@ -286,7 +280,7 @@ class SnapshotEncoder:
             state.extras or {},
             computed=[name for name in state.attributes if name not in fields],
             unset=[name for name in getattr(type(value), "__private_attributes__", ()) if name not in private],
-            defaults=find_fields_with_default(value),
+            defaults=get_layout(type(value)).find_fields_with_default(value),
         )
         return [*snapshot[:2], *described]
 
@@ -495,7 +489,6 @@ class Restorer:
         self.has_validated_values = False
         """Whether a restored object may contain a value from the revalidated payload, instead of the snapshot."""
         self._found: dict[str, type] = {}
-        self._fields: dict[type, dict[str, Callable[[], Any]]] = {}
 
     def restore(self, snapshot: Payload, fallback: _Fallback | None) -> Any:
         if type(snapshot) in EXACT_LEAVES:
@@ -549,17 +542,12 @@ class Restorer:
         kind = None if name is None else self._find_class_with_fields(name)
         if kind is None or issubclass(kind, Enum):
             return None
-        return rows.restore_rows(snapshots, kind, tuple(self._get_fields(kind)), fallback)
+        return rows.restore_rows(snapshots, kind, fallback)
 
     def _find_class_with_fields(self, name: str) -> type | None:
-        if name not in self._found and (found := _find_class(name)) and _has_fields(found):
+        if name not in self._found and (found := _find_class(name)) and has_fields(found):
             self._found[name] = found
         return self._found.get(name)
-
-    def _get_fields(self, kind: type) -> dict[str, Callable[[], Any]]:
-        if kind not in self._fields:
-            self._fields[kind] = _get_field_defaults(kind)
-        return self._fields[kind]
 
     def restore_instance(self, kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
         def restore_attributes(snapshots: dict[str, Payload]) -> dict[str, Any]:
@@ -568,7 +556,8 @@ class Restorer:
                 for name, each in snapshots.items()
             }
 
-        fields = self._get_fields(kind)
+        layout = get_layout(kind)
+        fields = layout.fields
         attributes = {}
         for name, each in state[0].items():
             if type(each) in EXACT_LEAVES and name in fields:
@@ -581,25 +570,26 @@ class Restorer:
                     raise
             if name not in fields:
                 self._on_removed(RemovedField(kind, name, state, name not in attributes))
-        extra = restore_attributes(state[3]) if state[3:] else {}
-        for name, default in fields.items():
+        extra = restore_attributes(state[3]) if state[3:] and state[3] else {}
+        for name in fields:
             if name in extra:  # a former extra that is now a declared field
                 attributes.setdefault(name, extra.pop(name))
             if name not in attributes:  # the field is new
                 self.has_validated_values = True
-                attributes[name] = getattr(fallback(), name, None) if fallback else default()
+                attributes[name] = getattr(fallback(), name, None) if fallback else _get_default(kind, name)
                 if not fallback:
                     _check_not_renamed(kind, name, state)
-        if extra and not is_model(kind):
+        if extra and not layout.is_model:
             raise DoesNotFit(f"{kind.__name__} has no place for the stored extra fields; keep the pydantic model")
-        if _is_named_tuple(kind):
-            for name in attributes.keys() - fields.keys():
+        if layout.is_named_tuple:
+            for name in attributes.keys() - fields:
                 self._on_removed(RemovedField(kind, name, state, is_unrestorable=True))
             return kind._make(attributes[name] for name in kind._fields)
-        if is_model(kind):
+        if layout.is_model:
             private, given = state[1:3] or ({}, attributes)
             made = object.__new__(kind)
-            defaults = _get_new_private_defaults(kind, private, state[5] if state[5:] else None)
+            unset = state[5] if state[5:] else None
+            defaults = _get_new_private_defaults(kind, private, unset) if kind.__private_attributes__ else {}
             if defaults and fallback:  # the class may compute them, as it may compute a new field
                 self.has_validated_values = True
                 defaults = self._compute_private(kind, defaults, fallback)
@@ -614,7 +604,7 @@ class Restorer:
                 }
             )
             return made
-        if is_struct(kind):
+        if layout.is_struct:
             import msgspec
 
             # Creating a Struct always runs __post_init__, so prefer the instance built from the original payload.
@@ -702,10 +692,10 @@ class Restorer:
         def is_compatible(kind: type) -> bool:
             if attributes is None or issubclass(kind, Enum):
                 return attributes is None and issubclass(kind, Enum)
-            return _has_fields(kind) and (
-                attributes.keys() <= _get_field_defaults(kind).keys()
-                or _get_field_defaults(kind).keys() <= attributes.keys()
-            )
+            if not has_fields(kind):
+                return False
+            fields = get_layout(kind).fields
+            return attributes.keys() <= fields or fields <= attributes.keys()
 
         if found := self._find_class_with_fields(name):
             return found
@@ -755,21 +745,18 @@ def _get_item_at(collection: Any, position: int) -> Any:
     return (collection if type(collection) in (list, tuple) else list(collection))[position]
 
 
-def _get_field_defaults(kind: Any) -> dict[str, Callable[[], Any]]:
-    """Return the fields of a class, each with a function that returns its default or raises DoesNotFit."""
-
-    def default(name: str) -> Any:
-        if is_model(kind):
-            field = kind.model_fields[name]
-            return (
-                _raise_missing_field(kind, name)
-                if field.is_required()
-                else field.get_default(call_default_factory=True)
-            )
-        if _is_named_tuple(kind):
-            return kind._field_defaults[name] if name in kind._field_defaults else _raise_missing_field(kind, name)
+def _get_default(kind: Any, name: str) -> Any:
+    """Return the default of the field ``name``, or raise DoesNotFit."""
+    layout = get_layout(kind)
+    if layout.is_model:
+        if not (field := kind.model_fields[name]).is_required():
+            return field.get_default(call_default_factory=True)
+    elif layout.is_named_tuple:
+        if name in kind._field_defaults:
+            return kind._field_defaults[name]
+    else:
         absent: object = dataclasses.MISSING
-        if is_struct(kind):
+        if layout.is_struct:
             import msgspec
 
             absent, fields = msgspec.NODEFAULT, msgspec.structs.fields(kind)
@@ -778,15 +765,9 @@ def _get_field_defaults(kind: Any) -> dict[str, Callable[[], Any]]:
         field = next(each for each in fields if each.name == name)
         if field.default_factory is not absent:
             return field.default_factory()
-        return _raise_missing_field(kind, name) if field.default is absent else field.default
-
-    if is_model(kind):
-        names = kind.model_fields
-    elif dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    else:
-        names = kind.__struct_fields__ if is_struct(kind) else kind._fields
-    return {name: partial(default, name) for name in names}
+        if field.default is not absent:
+            return field.default
+    raise DoesNotFit(f"the field {name!r} of {kind.__name__} is missing; give it a default")
 
 
 def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
@@ -796,32 +777,12 @@ def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
     """
     # A snapshot may not record which attributes are fields, and __post_init__ can set others.
     stored = state[2] if state[2:] else () if hasattr(kind, "__post_init__") else state[0]
-    fields = _get_field_defaults(kind)
     for old in stored:
-        if old in state[0] and old not in fields and not hasattr(kind, old):
+        if old in state[0] and old not in get_layout(kind).fields and not hasattr(kind, old):
             raise DoesNotFit(
                 f"the field {old!r} of {kind.__name__} may have been renamed to {new!r}; keep the old field, with a "
                 "default, until the jobs that use it have finished"
             )
-
-
-def _raise_missing_field(kind: type, name: str) -> NoReturn:
-    raise DoesNotFit(f"the field {name!r} of {kind.__name__} is missing; give it a default")
-
-
-def _is_named_tuple(kind: type) -> bool:
-    return issubclass(kind, tuple) and hasattr(kind, "_fields")
-
-
-def _has_fields(kind: type) -> bool:
-    """Return whether ``kind`` is a dataclass, pydantic model, Struct, named tuple or enum."""
-    return (
-        dataclasses.is_dataclass(kind)
-        or is_model(kind)
-        or is_struct(kind)
-        or _is_named_tuple(kind)
-        or issubclass(kind, Enum)
-    )
 
 
 def _find_class(name: str) -> type | None:

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from types import MethodType
+from types import FunctionType, MethodType
 from typing import Any, Final
 
 from raftcoord._internal.concurrency.user_code import check_signature, get_signature
@@ -35,7 +35,7 @@ def result_arguments(function: Callable[..., Any], result: Any, *, always: bool)
     The value is passed to a parameter named ``result``, or to a third parameter that is required or defaults to None.
     If ``always`` is true, any third positional parameter qualifies, including ``*args``.
     """
-    if inspect.ismethod(function) and inspect.isfunction(function.__func__):
+    if isinstance(function, MethodType) and isinstance(function.__func__, FunctionType):
         parameters = _method_parameters(function.__func__)[2:]
     else:
         parameters = _parameters(function)[2:]

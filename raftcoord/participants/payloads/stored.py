@@ -15,7 +15,6 @@ the first.
 """
 
 from collections.abc import Callable
-from functools import cache
 from typing import Any, Final, NamedTuple, Self
 
 import msgpack
@@ -60,7 +59,7 @@ class StoredBranch(NamedTuple):
         if encoder.omitted and snapshot[0] == "instance":
             fill_placeholders(type(payload), encoder.omitted, lambda: read(self.sent_payload()))
             text = _encode(["instance", snapshot[2:], *_decode(text)[2:]])
-        return self._replace(typed_payload=text)
+        return type(self)(self.sent, self.result, text, self.typed_result)
 
     def with_result(self, returned: object, result: Payload) -> Self:
         """Return a copy that stores the function's return value ``returned`` and its wire form ``result``.
@@ -70,7 +69,7 @@ class StoredBranch(NamedTuple):
         typed = ""
         if not _is_plain(returned):
             typed = _encode(SnapshotEncoder(is_payload=False, describes_fields=True).encode(returned))
-        return self._replace(result=_encode(result), typed_result=typed)
+        return type(self)(self.sent, _encode(result), self.typed_payload, typed)
 
     def has_payload(self, payload: Payload) -> bool:
         """Return whether ``payload`` equals the payload that the client sent, ignoring key order."""
@@ -92,19 +91,24 @@ class StoredBranch(NamedTuple):
         """
         if kind is None or not self.typed_payload:
             return read(self.sent_payload())
-        validated = cache(lambda: read(self.sent_payload()))
+        validated: list[Any] = []
+
+        def validate_once() -> Any:
+            if not validated:
+                validated.append(read(self.sent_payload()))
+            return validated[0]
+
         match _decode_snapshot(self.typed_payload):
-            case ["instance", list(state), *_]:
+            case ["instance", [*state], *_]:
                 restorer: Restorer = PayloadRestorer(kind, watch_payload(state, self.sent_payload))
-                payload = restorer.restore_instance(kind, state, validated)
+                return restorer.restore_instance(kind, state, validate_once)
             case ["instance", _, *state]:
                 restorer = Restorer(on_removed=watch_payload(state, self.sent_payload))
-                payload = restorer.restore_instance(kind, state, validated)
-                if restorer.has_validated_values and validated.cache_info().currsize:
-                    warn_if_generated(payload, validated.__wrapped__)
-            case _:
-                return validated()
-        return payload
+                payload = restorer.restore_instance(kind, state, validate_once)
+                if restorer.has_validated_values and validated:
+                    warn_if_generated(payload, lambda: read(self.sent_payload()))
+                return payload
+        return validate_once()
 
     def decode_return_value(self) -> Any:
         """Return a copy of the first phase's return value. Raises DoesNotFit."""
@@ -124,7 +128,7 @@ def decode_for_operator(text: str) -> dict[str, Any]:
 
 
 def _encode(value: Payload) -> str:
-    return bytes(msgpack.packb(value)).hex()
+    return bytes.hex(msgpack.Packer(buf_size=1024).pack(value))
 
 
 def _decode(text: str) -> Payload:

@@ -83,8 +83,7 @@ def make_payload_reader(kind: type, *, is_lenient: bool = False) -> Callable[[Pa
 
     def read(payload: Payload) -> Any:
         try:
-            with ignored_keys.collect() as reasons:
-                made = read_whole(payload)
+            made, reasons = ignored_keys.collect(read_whole, payload)
         except VoteNo as refused:
             refused.code = refused.code or INVALID_PAYLOAD_CODE
             raise
@@ -106,8 +105,7 @@ def _make_class_reader(kind: type, *, is_lenient: bool, is_nested: bool) -> Call
             f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct; decorate the class "
             "with @dataclass"
         )
-    read = _make_dataclass_reader(kind, _Build(is_lenient))
-    return lambda payload: read(payload, "")
+    return _make_dataclass_reader(kind, _Build(is_lenient))
 
 
 def _make_undefined_error(kind: type, error: NameError) -> UndefinedType:
@@ -152,9 +150,9 @@ def _make_model_reader(kind: Any, *, is_lenient: bool, is_nested: bool) -> Calla
         validator = unknown_fields.make_strict_validator(kind, is_nested=is_nested)
     declared = unknown_fields.list_declared_names(kind)
 
-    def validate(payload: Payload) -> Any:
+    def validate(payload: Payload) -> tuple[Any, list[Any]]:
         try:
-            return ignored_keys.run_attempt(validator.from_python, payload)
+            return ignored_keys.collect(validator.from_python, payload)
         except ValidationError as error:
             # A strict model accepts text for a Decimal only in JSON, and JSON has no binary data.
             try:
@@ -162,13 +160,12 @@ def _make_model_reader(kind: Any, *, is_lenient: bool, is_nested: bool) -> Calla
             except TypeError:
                 if any(each["type"] not in _NON_WIRE_TYPE_ERRORS for each in error.errors()):
                     raise error from None
-                return validator.from_python(payload, strict=False)
-            return validator.from_json(text)
+                return ignored_keys.collect(lambda: validator.from_python(payload, strict=False))
+            return ignored_keys.collect(validator.from_json, text)
 
     def read(payload: Payload) -> Any:
         try:
-            with ignored_keys.collect() as ignored:
-                made = validate(payload)
+            made, ignored = validate(payload)
         except ValidationError as error:
             raise VoteNo(errors.describe_pydantic_error(error, payload, declared)) from None
         if ignored:
@@ -270,8 +267,7 @@ def _make_enum_reader(kind: type[Enum]) -> Reader:
 def _make_nested_reader(read_whole: Callable[[Payload], Any]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         try:
-            with ignored_keys.collect() as reasons:
-                made = read_whole(value)
+            made, reasons = ignored_keys.collect(read_whole, value)
         except VoteNo as refused:
             raise VoteNo(f"{where}: {refused}", refused.code) from None
         ignored_keys.record(f"{where}: {reason}" for reason in reasons)
@@ -315,8 +311,7 @@ def _make_union_reader(members: list[tuple[Any, Reader]]) -> Reader:
             if partial_matches and not _has_payload_class(kind):
                 continue
             try:
-                with ignored_keys.collect() as ignored:
-                    made = read_member(value, where)
+                made, ignored = ignored_keys.collect(read_member, value, where)
             except VoteNo as refused:
                 reasons.append(str(refused))
                 continue
@@ -379,7 +374,7 @@ class _DataclassReader:
         members = typing.get_args(annotation) if is_union else [annotation]
         self._primitive_types[field.name] = _find_primitive_types(members)
 
-    def __call__(self, value: Payload, where: str) -> Any:
+    def __call__(self, value: Payload, where: str = "") -> Any:
         readers = self._readers
         inside = f"{where}." if where else ""
         if type(value) is not dict:
@@ -432,7 +427,7 @@ class _DataclassReader:
         return VoteNo(reason or f"{where or 'the payload'} is refused by {self._kind.__name__}")
 
 
-def _make_dataclass_reader(kind: type, build: _Build) -> Reader:
+def _make_dataclass_reader(kind: type, build: _Build) -> _DataclassReader:
     if kind in build.known:
         return build.known[kind]
     try:

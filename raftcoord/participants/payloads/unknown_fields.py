@@ -144,10 +144,10 @@ def _list_texts(value: object) -> Iterator[str]:
 
 def list_ignored_fields(info: Any, sent: Payload, path: str = "$") -> Iterator[str]:
     """Describe each part of ``sent`` that msgspec has ignored. ``info`` is the result of ``inspect.type_info``."""
-    from msgspec import inspect
-
     if not isinstance(sent, dict | list):
         return
+    from msgspec import inspect
+
     match info, sent:
         case inspect.Metadata(), _:
             yield from list_ignored_fields(info.type, sent, path)

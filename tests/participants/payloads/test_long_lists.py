@@ -4,13 +4,12 @@ import cProfile
 import dataclasses
 import pstats
 import sys
-from pathlib import Path
+from typing import Any
 
 import msgspec
 import pydantic
 import pytest
 
-import raftcoord
 from raftcoord.participants.payloads.stored import StoredBranch
 from raftcoord.participants.payloads.typed import make_payload_reader
 from raftcoord.values import rows
@@ -58,19 +57,29 @@ class StructOrder(msgspec.Struct):
     lines: list[StructLine]
 
 
+def count_calls_of_branch(kind: type, sent: Any) -> int:
+    """Return the Python calls that store and restore a payload, except those of its classes' own methods."""
+    read = make_payload_reader(kind)
+
+    def run_branch() -> None:
+        payload = read(sent)
+        text = StoredBranch.from_payload(sent).with_typed_payload(payload, read).text
+        assert StoredBranch.parse(text).payload(kind, read) == payload
+
+    run_branch()  # the first branch inspects the classes
+    with cProfile.Profile() as profile:
+        run_branch()
+    profiled = pstats.Stats(profile).stats.items()  # type: ignore[attr-defined]
+    own_methods = ("__init__", "__eq__", "__setstate__", "<lambda>")
+    return sum(counts[1] for (file, _, function), counts in profiled if file != "~" and function not in own_methods)
+
+
+@pytest.mark.parametrize("kind", [Line, ModelLine, StructLine])
+def test_small_payload_takes_few_calls(kind: type) -> None:
+    assert count_calls_of_branch(kind, {"item": "tea", "price": 9.5}) < 50
+
+
 @pytest.mark.parametrize("kind", [Order, ModelOrder, StructOrder])
 def test_branch_calls_no_function_for_each_line(kind: type) -> None:
-    count = 1000
-    sent = {"lines": [{"item": f"item {number}", "price": 9.5} for number in range(count)]}
-    read = make_payload_reader(kind)
-    with cProfile.Profile() as profile:
-        payload = read(sent)
-        restored = StoredBranch.from_payload(sent).with_typed_payload(payload, read).payload(kind, read)
-    assert restored == payload
-    package = Path(raftcoord.__file__).parent
-    calls = [
-        counts[1]
-        for (file, _, function), counts in pstats.Stats(profile).stats.items()  # type: ignore[attr-defined]
-        if Path(file).is_relative_to(package) and function != "<lambda>"
-    ]
-    assert sum(calls) < count
+    lines = [{"item": f"item {number}", "price": 9.5} for number in range(1000)]
+    assert count_calls_of_branch(kind, {"lines": lines}) < len(lines)
