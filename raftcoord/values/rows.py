@@ -29,7 +29,8 @@ _get_extras: Final = itemgetter(5)
 def encode_rows(items: Sequence[Any], first: list[Any]) -> tuple[list[Payload], int] | None:
     """Return the snapshots of ``items``, and the length of their text and binary values.
 
-    ``first`` is the snapshot of another instance of their class. The results share its parts.
+    ``first`` is the snapshot of another instance of their class. The results share its parts, and the items'
+    attribute dicts, so they must be serialized at once.
     """
     tag, name, attributes, private, listed, extras, computed, unset, _ = first
     kind = type(items[0])
@@ -63,7 +64,7 @@ def is_described_instance(snapshot: Payload) -> bool:
 def _read_attributes(items: Sequence[Any], fields: tuple[str, ...]) -> list[dict[str, Any]] | None:
     """Return each item's attributes, or None unless those are exactly ``fields``, in that order."""
     if hasattr(items[0], "__dict__"):
-        rows = list(map(dict, map(vars, items)))
+        rows = list(map(vars, items))
         return rows if set(map(tuple, rows)) == {fields} else None
     rows = [{} for _ in items]
     try:
@@ -107,6 +108,8 @@ def restore_rows(snapshots: Sequence[Payload], kind: Any, validate: Callable[[],
         return None
     if layout.is_model:
         return None if kind.__private_attributes__ else _restore_models(snapshots, kind)
+    if layout.is_struct and not hasattr(kind, "__post_init__"):
+        return [kind(**row) for row in rows]
     put: Callable[[Any, str, Any], None]
     if layout.is_struct:
         import msgspec

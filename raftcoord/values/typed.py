@@ -608,7 +608,8 @@ class Restorer:
             import msgspec
 
             # Creating a Struct always runs __post_init__, so prefer the instance built from the original payload.
-            made = fallback() if fallback else self._new_struct(kind, attributes, state[0])
+            has_hook = hasattr(kind, "__post_init__")
+            made = fallback() if fallback and has_hook else self._new_struct(kind, attributes, state[0])
             self.has_validated_values |= type(made) is not kind or hasattr(made, "__dict__")
             put: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
         else:

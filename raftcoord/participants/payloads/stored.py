@@ -98,8 +98,8 @@ class StoredBranch(NamedTuple):
                 validated.append(read(self.sent_payload()))
             return validated[0]
 
-        match _decode_snapshot(self.typed_payload):
-            case ["instance", [*state], *_]:
+        match _decode(self.typed_payload):
+            case ["instance", list(state), *_]:
                 restorer: Restorer = PayloadRestorer(kind, watch_payload(state, self.sent_payload))
                 return restorer.restore_instance(kind, state, validate_once)
             case ["instance", _, *state]:
@@ -133,12 +133,6 @@ def _encode(value: Payload) -> str:
 
 def _decode(text: str) -> Payload:
     return msgpack.unpackb(bytes.fromhex(text), strict_map_key=True)
-
-
-def _decode_snapshot(text: str) -> Payload:
-    """Like ``_decode``, but all empty lists are one object. Each instance has up to four, which the GC would scan."""
-    empty: list[Payload] = []
-    return msgpack.unpackb(bytes.fromhex(text), strict_map_key=True, list_hook=lambda items: items or empty)
 
 
 def _is_plain(value: Any) -> bool:

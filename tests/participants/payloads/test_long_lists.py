@@ -4,7 +4,7 @@ import cProfile
 import dataclasses
 import pstats
 import sys
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import pydantic
@@ -72,6 +72,16 @@ def count_calls_of_branch(kind: type, sent: Any) -> int:
     profiled = pstats.Stats(profile).stats.items()  # type: ignore[attr-defined]
     own_methods = ("__init__", "__eq__", "__setstate__", "<lambda>")
     return sum(counts[1] for (file, _, function), counts in profiled if file != "~" and function not in own_methods)
+
+
+@pytest.mark.parametrize("count", [1, rows.ROWS_MIN])
+def test_struct_is_restored_without_validating_it_again(count: int) -> None:
+    """A later class that refuses the payload must not keep its branch prepared, as with dataclasses and models."""
+    sent = {"lines": [{"item": "tea", "price": 9.5}] * count}
+    read = make_payload_reader(StructOrder)
+    stored = StoredBranch.from_payload(sent).with_typed_payload(read(sent), read)
+    stricter = msgspec.defstruct("StructOrder", [("lines", Annotated[list[StructLine], msgspec.Meta(max_length=0)])])
+    assert stored.payload(stricter, make_payload_reader(stricter)).lines == read(sent).lines
 
 
 @pytest.mark.parametrize("kind", [Line, ModelLine, StructLine])
