@@ -71,6 +71,10 @@ class Ticket(msgspec.Struct, rename="camel"):
     proof: bytes
 
 
+class Note(pydantic.BaseModel):
+    content: Any
+
+
 class Login(pydantic.BaseModel):
     password: pydantic.SecretStr
 
@@ -83,6 +87,8 @@ ID = UUID(int=7)
     [
         (Decimal("1.50"), "1.50"),
         ({ID: (datetime(2030, 1, 2, tzinfo=UTC),)}, {str(ID): ["2030-01-02T00:00:00+00:00"]}),
+        (frozendict(price=Decimal(2)), {"price": "2"}),
+        (Note(content=frozendict(at=datetime(2030, 1, 2, tzinfo=UTC))), {"content": {"at": "2030-01-02T00:00:00Z"}}),
         (Parcel(Size.LARGE, [Decimal(2)]), {"size": "L", "more": ["2"]}),
         (
             Charge(sum=Decimal("0.10"), proof=b"\xff", due=timedelta(1), shares={1: ID}),

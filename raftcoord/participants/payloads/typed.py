@@ -184,6 +184,8 @@ def _make_reader(kind: Any, where: str, build: _Build) -> Reader:
         return _make_primitive_reader(*_PRIMITIVE_CHECKS[kind])
     if kind in _TEXT_PARSERS:
         return _make_text_reader(*_TEXT_PARSERS[kind])
+    if isinstance(kind, typing.NewType):
+        return _make_reader(kind.__supertype__, where, build)
     if kind is Any:
         return lambda value, _: value
     if origin is typing.Literal:

@@ -1,10 +1,10 @@
 """A payload is converted to the payload class, or refused with the name of the invalid field."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Literal
+from typing import Any, Literal, NewType
 
 import msgspec
 import pydantic
@@ -112,6 +112,13 @@ class Offer:
 
 
 OFFER = {"price": "1.50", "until": "2030-01-02T00:00:00+00:00", "size": "L", "place": [1, "a"]}
+
+
+def test_new_type_is_read_as_its_base_type() -> None:
+    read = make_payload_reader(make_dataclass("Charge", [("cents", NewType("Cents", int))]))
+    assert read({"cents": 7}).cents == 7
+    with pytest.raises(VoteNo, match="cents must be an integer"):
+        read({"cents": "7"})
 
 
 def test_decimal_datetime_enum_and_tuple_are_parsed() -> None:
