@@ -1,5 +1,7 @@
 """Conversion and size limits of payloads and saga results."""
 
+import cProfile
+import pstats
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -14,7 +16,8 @@ import pydantic
 import pytest
 
 from raftcoord import limits
-from raftcoord.api.payloads import build_step_payload, validate_payloads, validate_result
+from raftcoord.api.payloads import build_step_payload, compute_digest, validate_payloads, validate_result
+from raftcoord.core.protocols.results import LOCK, RESULT
 from raftcoord.errors import LocalProtocolError
 
 
@@ -152,6 +155,20 @@ def test_oversized_value_is_refused_before_it_is_copied(payloads: dict[str, Any]
     finally:
         tracemalloc.stop()
     assert peak_bytes < 4 << 20
+
+
+@pytest.mark.parametrize("marker", [RESULT, LOCK])
+def test_payload_without_references_is_not_copied(marker: str) -> None:
+    payload = {"lines": [{"item": "tea"}]}
+    assert validate_payloads({"a": payload}, marker)["a"] is payload
+
+
+def test_digest_calls_no_function_for_a_scalar() -> None:
+    lines = [dict.fromkeys("abcdefghij", 1) for _ in range(100)]
+    with cProfile.Profile() as profile:
+        compute_digest({"a": lines})
+    profiled = pstats.Stats(profile).stats.items()  # type: ignore[attr-defined]
+    assert sum(counts[1] for (file, _, _), counts in profiled if file != "~") < 2 * len(lines)
 
 
 def test_converted_payload_is_counted_once() -> None:
