@@ -3,10 +3,10 @@
 import dataclasses
 from collections.abc import Iterator
 from enum import Enum
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any, Final
 
-from raftcoord.values.plain import CLASSES_CACHED_MAX, is_model, is_struct
+from raftcoord.values.plain import cache_by_class, is_model, is_struct
 
 _EMPTY_FACTORIES: Final = (dict, frozenset, list, set, tuple)
 """Other factories are not called, because they can have effects, or return another value each time."""
@@ -43,10 +43,10 @@ class Layout:
         return [name for name, default in self.empty_defaults.items() if _has_empty_value(instance, name, default)]
 
 
-get_layout: Final = lru_cache(CLASSES_CACHED_MAX)(Layout)
+get_layout: Final = cache_by_class(Layout)
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@cache_by_class
 def has_fields(kind: type) -> bool:
     """Return whether ``kind`` is a dataclass, pydantic model, Struct, named tuple or enum."""
     is_record = dataclasses.is_dataclass(kind) or is_model(kind) or is_struct(kind) or _is_named_tuple(kind)

@@ -64,7 +64,7 @@ def is_described_instance(snapshot: Payload) -> bool:
 def _read_attributes(items: Sequence[Any], fields: tuple[str, ...]) -> list[dict[str, Any]] | None:
     """Return each item's attributes, or None unless those are exactly ``fields``, in that order."""
     if hasattr(items[0], "__dict__"):
-        rows = list(map(vars, items))
+        rows: list[Any] = list(map(vars, items))
         return rows if set(map(tuple, rows)) == {fields} else None
     rows = [{} for _ in items]
     try:

@@ -8,12 +8,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final
 
 from raftcoord.values.modules import get_namespace
-from raftcoord.values.plain import CLASSES_CACHED_MAX
+from raftcoord.values.plain import cache_by_class
 
 _CONTENT_GETTERS: Final[dict[type, Callable[[Any], Any]]] = {
     OrderedDict: lambda value: dict(OrderedDict.items(value)),
@@ -48,7 +47,7 @@ class AttributeDict(dict[Any, Any]):
             raise AttributeError(f"the stored dict has no item {name!r}") from None
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@cache_by_class
 def find_builtin_base(kind: type) -> Any:
     """Return the built-in type from which instances of ``kind`` can be rebuilt, or None."""
     if issubclass(kind, Enum) or hasattr(kind, "__del__"):
