@@ -66,8 +66,7 @@ class Admission:
 
     def schedule_identity_check(self) -> None:
         if self._restarts_for_new_identity:
-            at = loop_time() + self._instance.bounds.outage_sweep_interval_s
-            self._agenda.set_timer("identity", at, self._agenda.wake)
+            self._agenda.request_at("identity", loop_time() + self._instance.bounds.outage_sweep_interval_s)
 
     async def check_identity(self, executor: Executor) -> None:
         """Raise RestartNeeded if the store's identity has changed and no node has admitted the participant yet.
@@ -75,7 +74,8 @@ class Admission:
         A participant that starts with an empty store gets a new identity, which the nodes refuse. Once the store is
         restored, the participant must restart to present its original identity.
         """
-        if self._cluster or self._agenda.has_timer("identity") or not self._restarts_for_new_identity:
+        self._agenda.due.discard("identity")
+        if self._cluster:
             return
         self.schedule_identity_check()
         loop = asyncio.get_running_loop()
@@ -89,10 +89,11 @@ class Admission:
 
     def add_node(self, link: WorkerLink, conn: Connection, cluster: str, cluster_name: str) -> None:
         self._new_links.append((link, conn, cluster, cluster_name))
-        self._agenda.wake()
+        self._agenda.request("nodes")
 
     async def admit_nodes(self, executor: Executor, on_admitted: Callable[[WorkerLink], None]) -> None:
         """Admit or refuse each node that was added since the last call."""
+        self._agenda.due.discard("nodes")
         new_links, self._new_links = self._new_links, []
         for link, conn, cluster, cluster_name in new_links:
             try:

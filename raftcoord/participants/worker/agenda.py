@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Literal
 
-type Work = Literal["batch", "history", "members", "sweep"]
+type Work = Literal["batch", "history", "identity", "members", "nodes", "sweep"]
 
 
 def loop_time() -> float:
@@ -16,16 +16,24 @@ class Agenda:
     """Lets any part request work that ``Worker.run`` then starts. ``wake`` begins a pass without such a request."""
 
     def __init__(self) -> None:
-        self._woken = asyncio.Event()
-        self.wake: Final = self._woken.set
-        self._due: set[Work] = set()
+        self._is_woken = False
+        self._waiter: asyncio.Future[None] | None = None
         self._allows_sweeps = False
-        self._timers: dict[str, tuple[asyncio.TimerHandle, float]] = {}
+        self.due: Final[set[Work]] = set()
+        """The requested work. The part that starts it removes it."""
+        self.timers: Final[dict[str, tuple[asyncio.TimerHandle, float]]] = {}
         """Each named timer's handle and deadline. uvloop's handles may not expose the deadline."""
 
     async def wait(self) -> None:
-        await self._woken.wait()
-        self._woken.clear()
+        if not self._is_woken:
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+        self._is_woken = False
+
+    def wake(self) -> None:
+        self._is_woken = True
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     def allow_sweeps(self) -> None:
         """Stop ignoring requests for a sweep. The participant must join its cluster first."""
@@ -33,35 +41,26 @@ class Agenda:
 
     def request(self, work: Work) -> None:
         if work != "sweep" or self._allows_sweeps:
-            self._due.add(work)
+            self.due.add(work)
         self.wake()
 
     def request_at(self, work: Work, at: float) -> None:
         self.set_timer(work, at, partial(self.request, work))
 
-    def is_due(self, work: Work) -> bool:
-        return work in self._due
-
-    def record_start(self, work: Work) -> None:
-        self._due.discard(work)
-
-    def has_timer(self, name: str) -> bool:
-        return name in self._timers
-
     def set_timer(self, name: str, at: float, action: Callable[[], None]) -> None:
         """Schedule ``action`` for the time ``at``, unless the timer ``name`` is already due by then."""
-        if name in self._timers:
-            pending, due = self._timers[name]
+        if name in self.timers:
+            pending, due = self.timers[name]
             if not pending.cancelled() and due <= at:
                 return
             pending.cancel()
 
         def fire() -> None:
-            del self._timers[name]
+            del self.timers[name]
             action()
 
-        self._timers[name] = asyncio.get_running_loop().call_at(at, fire), at
+        self.timers[name] = asyncio.get_running_loop().call_at(at, fire), at
 
     def cancel_timers(self) -> None:
-        for timer, _ in self._timers.values():
+        for timer, _ in self.timers.values():
             timer.cancel()

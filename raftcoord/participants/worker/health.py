@@ -145,7 +145,12 @@ class StoreHealth:
             self._send_report()
         elif self._describe_refusal() != self._reported_refusal:
             self._send_report()
-        if self._losses is not None and (self._losses.list_unrecorded() or not self._agenda.has_timer("losses")):
+        losses = self._losses
+        if (
+            losses is not None
+            and losses.has_loss()
+            and (losses.list_unrecorded() or "losses" not in self._agenda.timers)
+        ):
             self._report_losses()
 
     def report_lasting_trouble(self) -> None:
@@ -155,7 +160,7 @@ class StoreHealth:
 
     def schedule_report(self) -> None:
         """Keep reporting while branches are in doubt."""
-        if self._doubts and not self._agenda.has_timer("report"):
+        if "report" not in self._agenda.timers and self._doubts:
             self._agenda.set_timer("report", loop_time() + _REPORT_INTERVAL_S, self._send_report)
 
     def _describe_refusal(self) -> str:

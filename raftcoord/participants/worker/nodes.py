@@ -154,7 +154,7 @@ class NodeLinks:
 
         Each member gets only one link, because a node closes the older of two connections from one worker.
         """
-        self._agenda.record_start("members")
+        self._agenda.due.discard("members")
         wanted = self._members.list_unconfigured(link.endpoint for link in self._configured)
         for endpoint in [each for each in self._learned if each not in wanted]:
             await self._learned[endpoint].stop()

@@ -64,8 +64,7 @@ class OutcomeQueries:
 
     def schedule(self) -> None:
         self._health.schedule_report()
-        at = self._doubts.next_query_at()
-        if at is not None and self._nodes.is_connected():
+        if (at := self._doubts.next_query_at()) is not None:
             self._agenda.set_timer("queries", at, self.send_due)
 
     def send_due(self) -> None:
@@ -121,7 +120,6 @@ class OutcomeQueries:
             _log.info("participant %s: a node reports that transaction %s is %s", label, txid, state)
             outcome = Commit(txid) if state is State.COMMITTED else Abort(txid)
             self._requests.add_queried(outcome, is_forgotten=is_forgotten)
-            self._agenda.wake()
         else:
             self._doubts.retry(txid, loop_time(), delay_s)
             self.schedule()
@@ -131,7 +129,7 @@ class OutcomeQueries:
 
         Otherwise they are queried again. The nodes hold them for an operator once they have recorded the loss.
         """
-        self._agenda.record_start("history")
+        self._agenda.due.discard("history")
         forgotten, self._forgotten = self._forgotten, []
         is_intact = await self._health.verify_history(executor)
         for txid in forgotten:

@@ -43,9 +43,6 @@ class RequestQueue:
     def __len__(self) -> int:
         return len(self._waiting) + len(self._running)
 
-    def has_waiting(self) -> bool:
-        return bool(self._waiting)
-
     def list_running_prepares(self) -> set[TxId]:
         return {each.request.txid for each in self._running.values() if isinstance(each.request, Prepare)}
 
@@ -63,7 +60,7 @@ class RequestQueue:
         if isinstance(incoming.request, Prepare):
             self._clients.add(incoming.request.txid, incoming.client)
         self._waiting.append(incoming)
-        self._agenda.wake()
+        self._agenda.request("batch")
 
     def has_room(self) -> bool:
         """Return whether ``add_queried`` may be called."""
@@ -72,6 +69,7 @@ class RequestQueue:
     def add_queried(self, outcome: Request, *, is_forgotten: bool) -> None:
         """Queue a commit or abort that a node has returned for a query."""
         self._waiting.append(IncomingRequest(outcome, is_forgotten=is_forgotten))
+        self._agenda.request("batch")
 
     def refuse(self, *kinds: type[Request]) -> None:
         """Return the waiting and all later requests of these kinds to their nodes, because the worker is stopping."""
@@ -90,8 +88,9 @@ class RequestQueue:
 
     async def run_batch(self, executor: Executor, send: Callable[[Sequence[tuple[Request, Reply]]], None]) -> None:
         """Pass the next batch to the participant, and its replies to ``send``."""
-        self._agenda.record_start("batch")
-        self._sort()
+        self._agenda.due.discard("batch")
+        if len(self._waiting) > 1:
+            self._sort()
         batch: list[Request] = []
         while self._waiting and len(batch) < _BATCH_MAX:
             incoming = self._waiting.popleft()
@@ -101,22 +100,24 @@ class RequestQueue:
         self._watch_oldest()
         loop = asyncio.get_running_loop()
         replies, unstarted, due_ms = await loop.run_in_executor(executor, self._run_in_thread, batch)
-        self._waiting.extendleft(self._running.pop(id(request)) for request in reversed(unstarted))
+        for request in reversed(unstarted):
+            self._waiting.appendleft(self._running.pop(id(request)))
         if unstarted and self._refused:
             self.refuse(*self._refused)
         send(replies)
+        if self._waiting:
+            self._agenda.request("batch")
         if due_ms is not None:
             delay = min(max(due_ms - self._instance.env.wall_ms(), 0) / 1000, _RUN_DELAY_S_MAX)
             self._agenda.request_at("batch", loop.time() + delay)
 
     def _sort(self) -> None:
-        if len(self._waiting) > 1:
-            by_id = {id(each.request): each for each in self._waiting}
-            requests = sort_into_turns((each.request for each in self._waiting), self._clients.get)
-            self._waiting = deque(by_id[id(request)] for request in requests)
+        by_id = {id(each.request): each for each in self._waiting}
+        requests = sort_into_turns([each.request for each in self._waiting], self._clients.get)
+        self._waiting = deque([by_id[id(request)] for request in requests])
 
     def _watch_oldest(self) -> None:
-        if self._running and not self._agenda.has_timer("hang"):
+        if self._running and "hang" not in self._agenda.timers:
             oldest = next(iter(self._running.values())).request
             at = loop_time() + self._instance.bounds.hang_warning_s
             self._agenda.set_timer("hang", at, partial(self._warn_if_unfinished, oldest))

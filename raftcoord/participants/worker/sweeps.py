@@ -48,7 +48,7 @@ class Sweeps:
 
     async def run(self, executor: Executor, *, is_first: bool = False) -> None:
         """Sweep now. The first sweep is part of a node's admission, so it raises the store's errors."""
-        self._agenda.record_start("sweep")
+        self._agenda.due.discard("sweep")
         loop = asyncio.get_running_loop()
         bounds = self._bounds
         began_at = loop.time()
@@ -90,7 +90,7 @@ class Sweeps:
         if self._task is not None and self._task.done():
             self._task.result()
             self._task = None
-        if self._task is None and self._agenda.is_due("sweep"):
+        if self._task is None and "sweep" in self._agenda.due:
             self._task = asyncio.create_task(self.run(executor))
             self._task.add_done_callback(lambda _: self._agenda.wake())
 
