@@ -1,8 +1,22 @@
 """A queue in which clients take turns, so that one with many items does not delay the others."""
 
 from collections import OrderedDict, deque
-from collections.abc import Hashable, Iterator
-from itertools import chain
+from collections.abc import Hashable, Iterable, Iterator
+
+
+def interleave[T](queues: Iterable[Iterable[T]]) -> list[T]:
+    """Return the first item of each queue, then the second of each, and so on."""
+    ordered: list[T] = []
+    iterators = deque(map(iter, queues))
+    while len(iterators) > 1:
+        items = iterators.popleft()
+        for item in items:
+            ordered.append(item)
+            iterators.append(items)
+            break
+    if iterators:
+        ordered += iterators[0]
+    return ordered
 
 
 class Turns[T]:
@@ -21,22 +35,16 @@ class Turns[T]:
         return self._count
 
     def __iter__(self) -> Iterator[T]:
-        """Yield the items in the order in which ``pop`` would return them."""
-        yield from self._urgent
-        clients = deque(map(iter, self._by_client.values()))
-        while len(clients) > 1:
-            items = clients.popleft()
-            for item in items:
-                yield item
-                clients.append(items)
-                break
-        yield from chain(*clients)
+        """Iterate over the items in the order in which ``pop`` would return them."""
+        return iter([*self._urgent, *interleave(self._by_client.values())])
 
     def add(self, client: Hashable, item: T, *, is_urgent: bool = False) -> None:
         if is_urgent:
             self._urgent.append(item)
+        elif client in self._by_client:
+            self._by_client[client].append(item)
         else:
-            self._by_client.setdefault(client, deque()).append(item)
+            self._by_client[client] = deque([item])
         self._count += 1
 
     def pop(self) -> T:

@@ -12,12 +12,12 @@ Requests wait in the worker (participants/worker/), in a participant that runs o
 (api/messages/client_tags.py).
 """
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftcoord import limits
-from raftcoord.core.turns import Turns
+from raftcoord.core.turns import interleave
 from raftcoord.participants.interface import GetClient, Prepare, Request
 from raftcoord.types import TxId
 
@@ -47,7 +47,8 @@ def sort_into_turns(requests: Iterable[Request], get_client: GetClient, *, are_r
 
     To continue the round after serving some, pass the rest of the result again, followed by the new requests.
     """
-    turns: Turns[Request] = Turns()
+    urgent: list[Request] = []
+    by_client: defaultdict[int | None, list[Request]] = defaultdict(list)
     clients: dict[TxId, int | None] = {}  # another thread can change what ``get_client`` returns
     preparing: set[TxId] = set()
     for request in requests:
@@ -55,5 +56,8 @@ def sort_into_turns(requests: Iterable[Request], get_client: GetClient, *, are_r
         if isinstance(request, Prepare):
             preparing.add(txid)
         client = clients.setdefault(txid, get_client(txid))
-        turns.add(client, request, is_urgent=not (are_retries or client is None or txid in preparing))
-    return list(turns)
+        if are_retries or client is None or txid in preparing:
+            by_client[client].append(request)
+        else:
+            urgent.append(request)
+    return urgent + interleave(by_client.values())

@@ -264,6 +264,19 @@ def test_generated_queues_keep_the_order_of_each_txid() -> None:
             ]
 
 
+@pytest.mark.parametrize("are_retries", [False, True])
+def test_sorted_requests_have_the_order_of_a_queue_of_turns(are_retries: bool) -> None:
+    rng = random.Random(0)
+    for count in range(50):
+        clients = {TxId.new(): rng.choice([None, JOB, SHOP]) for _ in range(count)}
+        requests = [rng.choice([Prepare(txid, None, 0), Commit(txid)]) for txid in clients]
+        turns: Turns[Prepare | Commit] = Turns()
+        for request in requests:
+            client = clients[request.txid]
+            turns.add(client, request, is_urgent=isinstance(request, Commit) and client is not None and not are_retries)
+        assert sort_into_turns(requests, clients.get, are_retries=are_retries) == [turns.pop() for _ in requests]
+
+
 def test_iteration_has_the_order_of_pop() -> None:
     rng = random.Random(0)
     turns: Turns[int] = Turns()
