@@ -59,7 +59,7 @@ class FrameReader:
     ``max_bytes`` limits the frame size and may change between frames. For ``items_max``, see ``check_shape``.
     """
 
-    __slots__ = ("_at", "_held", "_skipped_bytes", "fault", "given", "items_max", "max_bytes")
+    __slots__ = ("_skipped_bytes", "buffer", "fault", "given", "items_max", "max_bytes")
 
     def __init__(self, max_bytes: int, items_max: int = limits.FRAME_ITEMS_MAX) -> None:
         self.max_bytes = max_bytes
@@ -68,19 +68,9 @@ class FrameReader:
         """The parse error that stopped the reader, or "". The malformed frame is discarded."""
         self.given = 0
         """The number of frames that were returned or skipped so far."""
-        self._held = bytearray()
-        self._at = 0  # the position of the next frame in ``_held``
-        self._skipped_bytes = 0  # what is still to come of a frame that was skipped
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The number of buffered bytes that have not been parsed into messages yet."""
-        return len(self._held) - self._at
-
-    @property
-    def unparsed_data(self) -> bytes:
+        self.buffer: Final = bytearray()
         """The bytes that were not returned as messages."""
-        return bytes(self._held[self._at :])
+        self._skipped_bytes = 0  # what is still to come of a frame that was skipped
 
     def feed(self, data: bytes) -> None:
         """Add received data. It may be split at any point."""
@@ -89,10 +79,7 @@ class FrameReader:
         if skipped := self._skipped_bytes:
             self._skipped_bytes = max(0, skipped - len(data))
             data = data[skipped:]
-        if self._at:
-            del self._held[: self._at]
-            self._at = 0
-        self._held += data
+        self.buffer.extend(data)
 
     def next(self) -> Message | None:
         """Return the next message, or None if its frame is incomplete or a parse error has occurred."""
@@ -105,7 +92,7 @@ class FrameReader:
         A message costs 1, plus 1 per KiB. Parsing also stops at an incomplete frame, or at a malformed one, which sets
         ``fault``.
         """
-        held, at, limit = self._held, self._at, self.max_bytes
+        held, at, limit = self.buffer, 0, self.max_bytes
         messages: list[Message] = []
         costs: list[int] = []
         while room > 0:
@@ -131,10 +118,7 @@ class FrameReader:
             cost = 1 + (length >> 10)
             costs.append(cost)
             room -= cost
-        if at == len(held):  # the buffer is fully consumed
-            held.clear()
-            at = 0
-        self._at = at
+        del held[:at]  # a bytearray only moves its start
         self.given += len(messages)
         return messages, costs
 
@@ -142,9 +126,8 @@ class FrameReader:
         """Return the id of the next frame if it is an incomplete request, and otherwise None."""
         if not self._count_missing_bytes():
             return None
-        body = self._at + _HEADER_BYTES
         unpacker = msgpack.Unpacker(max_buffer_size=_REQUEST_HEAD_BYTES)
-        unpacker.feed(self._held[body : body + _REQUEST_HEAD_BYTES])
+        unpacker.feed(self.buffer[_HEADER_BYTES : _HEADER_BYTES + _REQUEST_HEAD_BYTES])
         try:
             length = unpacker.read_array_header()
             kind = unpacker.unpack()
@@ -158,23 +141,18 @@ class FrameReader:
         """Discard the next frame, which must be incomplete, including the part that has yet to arrive."""
         self._skipped_bytes = self._count_missing_bytes()
         self.given += 1
-        self.clear()
+        self.buffer.clear()
 
     def _count_missing_bytes(self) -> int:
         """Return how many bytes of the next frame have not arrived, or 0 if its length is unknown or too large."""
-        if self.buffered_bytes < _HEADER_BYTES:
+        if len(self.buffer) < _HEADER_BYTES:
             return 0
-        length: int = _unpack_header(self._held, self._at)[0]
-        return 0 if length > self.max_bytes else max(0, _HEADER_BYTES + length - self.buffered_bytes)
-
-    def clear(self) -> None:
-        """Discard the buffered bytes."""
-        self._held.clear()
-        self._at = 0
+        length: int = _unpack_header(self.buffer)[0]
+        return 0 if length > self.max_bytes else max(0, _HEADER_BYTES + length - len(self.buffer))
 
     def _set_parse_error(self, why: str) -> None:
         self.fault = why
-        self.clear()
+        self.buffer.clear()
 
 
 def decode(body: bytes | bytearray, items_max: int = limits.FRAME_ITEMS_MAX) -> Message:

@@ -66,7 +66,7 @@ def test_any_split_of_valid_frames_gives_same_messages(sent: list[Any], data: st
     for start, end in zip([0, *cuts], [*cuts, len(stream)], strict=True):
         got += given(reader, stream[start:end])
     assert got == sent
-    assert reader.buffered_bytes == 0
+    assert not reader.buffer
 
 
 def test_stream_is_parsed_byte_by_byte() -> None:
@@ -140,7 +140,7 @@ def test_frames_before_malformed_frame_are_returned() -> None:
     for _ in range(2):
         assert given(reader, good) == []
         assert "not MessagePack" in reader.fault
-        assert reader.buffered_bytes == 0
+        assert not reader.buffer
 
 
 def test_nan_and_infinity_are_accepted() -> None:

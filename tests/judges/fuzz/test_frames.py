@@ -38,9 +38,9 @@ def read(parts: list[bytes]) -> tuple[list[Any], str]:
         reader.feed(part)
         while (message := reader.next()) is not None:
             got.append(message)
-        assert reader.buffered_bytes < MAX_BYTES + 4
+        assert len(reader.buffer) < MAX_BYTES + 4
         if reader.fault:
-            assert reader.buffered_bytes == 0
+            assert not reader.buffer
             return got, reader.fault
     return got, ""
 
