@@ -86,14 +86,15 @@ class ReplySender:
         """Update the in-doubt branches and the metrics after a reply from the participant."""
         txid = request.txid
         tally = self._tally
-        if isinstance(reply, Vote):
-            tally.votes[reply.kind] += 1
-        if isinstance(reply, StoreUnavailable | StorageError) and not isinstance(reply, DatabaseBusy):
-            self._health.record_error(reply)
-        elif reply is None or (isinstance(reply, Vote) and reply.kind is VoteKind.YES):  # a no vote may skip the store
+        kind = reply.kind if isinstance(reply, Vote) else None
+        if kind is not None:
+            tally.votes[kind] += 1
+        if reply is None or kind is VoteKind.YES:  # a no vote may skip the store
             self._health.record_success()
+        elif isinstance(reply, StoreUnavailable | StorageError) and not isinstance(reply, DatabaseBusy):
+            self._health.record_error(reply)
         match request, reply:
-            case Prepare(), Vote(VoteKind.NO | VoteKind.READ_ONLY):
+            case Prepare(), _ if kind in (VoteKind.NO, VoteKind.READ_ONLY):
                 self._requests.forget_client(txid)
             case Prepare(), _:
                 self._votes.add(txid, reply, conn, was_in_doubt=txid in self._doubts)
@@ -109,10 +110,6 @@ class ReplySender:
                     self._doubts.add(txid, resolve_at, resolve_at, PROGRAM if is_call else conn)
                 else:  # the branch may be prepared, and its coordinator may not send an outcome
                     self._agenda.request_at("sweep", resolve_at)
-            case _, (NotPrepared() | AlreadyCommitted()) as error:
-                _log.error("participant %s: %s", self._instance.label, sanitize(error))
-                tally.record_failure("not prepared" if isinstance(error, NotPrepared) else "already committed")
-                self._drop_branch(txid)
             case _, None:
                 if txid in self._doubts:
                     tally.outcomes[Verdict.COMMIT if isinstance(request, Commit) else Verdict.ABORT] += 1
@@ -120,6 +117,10 @@ class ReplySender:
                 self._requests.forget_client(txid)
                 if conn is None and isinstance(request, Abort):
                     self._nodes.send_to_all(UNDONE, UndoneBranch(txid, self._instance.name))
+            case _, (NotPrepared() | AlreadyCommitted()) as error:
+                _log.error("participant %s: %s", self._instance.label, sanitize(error))
+                tally.record_failure("not prepared" if isinstance(error, NotPrepared) else "already committed")
+                self._drop_branch(txid)
             case _, error:
                 if not isinstance(error, DatabaseBusy):  # the lock would block another instance too
                     self._votes.record_failure(txid)

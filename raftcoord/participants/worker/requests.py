@@ -59,8 +59,9 @@ class RequestQueue:
             )
         if isinstance(incoming.request, Prepare):
             self._clients.add(incoming.request.txid, incoming.client)
+        if not self._waiting:  # otherwise a batch is due, or the running one requests the next
+            self._agenda.request("batch")
         self._waiting.append(incoming)
-        self._agenda.request("batch")
 
     def has_room(self) -> bool:
         """Return whether ``add_queried`` may be called."""
@@ -94,7 +95,8 @@ class RequestQueue:
         batch: list[Request] = []
         while self._waiting and len(batch) < _BATCH_MAX:
             incoming = self._waiting.popleft()
-            if not incoming.is_abandoned:
+            # A vote cannot count once its connection has closed. Commits and aborts are always applied.
+            if incoming.conn is None or not incoming.conn.closed or not isinstance(incoming.request, Prepare):
                 self._running[id(incoming.request)] = incoming
                 batch.append(incoming.request)
         self._watch_oldest()
