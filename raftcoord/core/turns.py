@@ -29,10 +29,11 @@ class Turns[T]:
         self._urgent: deque[T] = deque()
         self._by_client: OrderedDict[Hashable, deque[T]] = OrderedDict()
         """The other items of each client that has any. The first client is next."""
-        self._count = 0
+        self.count = 0
+        """The number of items. Reading it is cheaper than ``len``."""
 
     def __len__(self) -> int:
-        return self._count
+        return self.count
 
     def __iter__(self) -> Iterator[T]:
         """Iterate over the items in the order in which ``pop`` would return them."""
@@ -45,11 +46,11 @@ class Turns[T]:
             self._by_client[client].append(item)
         else:
             self._by_client[client] = deque([item])
-        self._count += 1
+        self.count += 1
 
     def pop(self) -> T:
         """Remove and return the next item. The queue must not be empty."""
-        self._count -= 1
+        self.count -= 1
         if self._urgent:
             return self._urgent.popleft()
         client, items = next(iter(self._by_client.items()))

@@ -77,12 +77,13 @@ class Dispatcher:
         self._free_for_retries = max(1, threads // 2)
         self._new: Turns[tuple[RequestSource, Request]] = Turns()
         self._retries: Turns[tuple[RequestSource, Request]] = Turns()
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._is_closed = False
 
     def submit(self, source: RequestSource, requests: Sequence[Request]) -> None:
         """Queue the requests, and start as many as the free threads allow."""
-        with self._changed:
+        with self._lock:
             for request in requests:
                 waiting = source.branches.setdefault(request.txid, deque())
                 waiting.append(request)
@@ -96,24 +97,24 @@ class Dispatcher:
         Re-raises any exception that ``source.serve`` raised, such as SystemExit. A caller that passes ``can_poll`` must
         check ``source.is_polled`` afterwards.
         """
-        with self._changed:
+        with self._lock:
             if wait_s:
                 self._changed.wait_for(lambda: source.replies or not source.branches, wait_s)
             if (crash := source.crash) is not None:
                 source.crash = None
                 raise crash
             replies, source.replies = source.replies, []
-            source.is_polled = can_poll and bool(self._new and source.branches)
+            source.is_polled = can_poll and bool(self._new.count and source.branches)
             return replies
 
     def wait(self, source: RequestSource) -> None:
         """Wait until all of ``source``'s requests have completed, or the dispatcher is closed."""
-        with self._changed:
+        with self._lock:
             self._changed.wait_for(lambda: not source.branches or self._is_closed)
 
     def drop_waiting(self, source: RequestSource) -> list[Request]:
         """Drop the requests of ``source`` that have not started, and return those whose branch has no earlier one."""
-        with self._changed:
+        with self._lock:
             dropped = self._drop_queued(source, lambda _: True)
             for txid, waiting in source.branches.items():
                 source.branches[txid] = deque([waiting[0]])
@@ -130,12 +131,12 @@ class Dispatcher:
         def is_lone_new_prepare(request: Request) -> bool:
             return isinstance(request, Prepare) and not has_run(request) and len(source.branches[request.txid]) == 1
 
-        with self._changed:
+        with self._lock:
             return self._drop_queued(source, is_lone_new_prepare)
 
     def close(self, *, wait: bool) -> None:
         """Stop starting requests. If ``wait`` is true, block until the running requests have completed."""
-        with self._changed:
+        with self._lock:
             self._is_closed = True
             self._changed.notify_all()
         self._executor.shutdown(wait=wait, cancel_futures=True)
@@ -165,8 +166,8 @@ class Dispatcher:
 
     def _start_queued_requests(self) -> None:
         while self._free and not self._is_closed:
-            is_retry = bool(self._retries and self._free_for_retries)
-            if not is_retry and not self._new:
+            is_retry = bool(self._retries.count and self._free_for_retries)
+            if not is_retry and not self._new.count:
                 return
             self._free -= 1
             self._free_for_retries -= is_retry
@@ -180,14 +181,14 @@ class Dispatcher:
             source.crash = error
             raise
         finally:
-            with self._changed:
+            with self._lock:
                 self._free += 1
                 self._free_for_retries += is_retry
                 self._complete_request(source, request, replies)
                 self._start_queued_requests()
                 self._changed.notify_all()
                 # Each reply leads to another request, which must arrive before the queue is empty.
-                can_wait = source.is_polled and len(source.replies) < len(self._new)
+                can_wait = source.is_polled and len(source.replies) < self._new.count
                 if source.on_reply is not None and not can_wait:
                     source.on_reply()  # under the lock, so that it is not called after ``wait`` has returned
 
