@@ -25,13 +25,13 @@ class ParticipantThread(Executor):
         self._is_stopped = False
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        if self._is_stopped:
-            raise RuntimeError(f"the thread of {self._thread.name} has stopped")
-        if self not in _started:
+        if self not in _started and not self._is_stopped:
             self._thread.start()
             _started.add(self)
         future = asyncio.get_running_loop().create_future()
         self._calls.put((future, function, arguments))
+        if self._is_stopped:  # last, because the main thread can call ``shutdown`` at any time
+            raise RuntimeError(f"the thread of {self._thread.name} has stopped")
         return future
 
     def shutdown(self, wait: bool = True) -> None:  # type: ignore[override]
@@ -56,7 +56,7 @@ def _run_call(future: asyncio.Future[Any], function: Callable[..., Any], argumen
         resolve, outcome = future.set_exception, error
     loop = future.get_loop()
     try:
-        loop.call_soon_threadsafe(lambda: future.cancelled() or resolve(outcome))
+        loop.call_soon_threadsafe(lambda: None if future.cancelled() else resolve(outcome))
     except RuntimeError:
         if not loop.is_closed():
             raise
