@@ -60,5 +60,6 @@ def count_calls(*, without: tuple[str, ...] = ()) -> Iterator[Calls]:
 
 def _find_folder(package: str) -> Path:
     spec = find_spec(package)
-    assert spec is not None and spec.origin is not None, f"{package} is not installed"
+    assert spec is not None, f"{package} is not installed"
+    assert spec.origin is not None
     return Path(spec.origin).parent
