@@ -21,6 +21,15 @@ class Clock:
         return self.now
 
 
+def test_observer_of_syncs_does_not_enable_the_other_consensus_events() -> None:
+    observers = Observers(Clock())
+    observers.attach(lambda event: None, consensus=False)
+    assert not observers.syncs_wanted
+    observers.attach(lambda event: None, consensus=False, syncs=True)
+    assert observers.syncs_wanted
+    assert not observers.wanted
+
+
 def test_observer_receives_events_until_detached() -> None:
     observers, seen = Observers(Clock()), Counter[type]()
 

@@ -160,11 +160,18 @@ def call_blocking[T](function: Callable[..., T], /, *arguments: Any, advice: str
     Raises LocalProtocolError if the function returns an awaitable. ``advice`` is appended to the error message.
     """
     result = function(*arguments, **keywords)
+    if result is not None:  # None is the usual result, and the checks are slow
+        check_finished(function, result, advice)
+    return result
+
+
+def check_finished(function: Callable[..., Any], result: object, advice: str) -> None:
+    """Raise LocalProtocolError if ``result`` shows that ``function`` has not run its body."""
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):
             result.close()  # avoids a second report of the mistake, as a RuntimeWarning
         raise LocalProtocolError(f"{name_of(function)} is asynchronous, and raftcoord cannot await it here; {advice}")
-    return _refuse_generator(function, result)
+    _refuse_generator(function, result)
 
 
 def check_signature(function: object, parameters: Sequence[str], keywords: Sequence[str] = ()) -> None:

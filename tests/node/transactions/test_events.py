@@ -20,10 +20,9 @@ async def test_observer_sees_whole_transaction() -> None:
         await client.submit(txid, "a")
         await bank.hears("commit", txid)
         await async_until(lambda: served.consensus.ledger.open_count == 0)
-    received, *others = (event for event in seen if type(event) is not events.Applied)
-    assert (received.txid, received.by.partition(" at ")[0]) == (txid, "test")
+    submitting, *others = (event for event in seen if type(event) is not events.Applied)
+    assert submitting._replace(by=submitting.by.partition(" at ")[0]) == events.Submitting(txid, ("a",), "test")
     assert others == [
-        events.Submitting(txid, ("a",)),
         events.Asking(txid, "a"),
         events.Voted(txid, "a", Vote.yes()),
         events.Decided(txid, State.COMMITTED),
