@@ -53,10 +53,8 @@ class Turns[T]:
         self.count -= 1
         if self._urgent:
             return self._urgent.popleft()
-        client, items = next(iter(self._by_client.items()))
+        client, items = self._by_client.popitem(last=False)
         item = items.popleft()
         if items:
-            self._by_client.move_to_end(client)
-        else:
-            del self._by_client[client]
+            self._by_client[client] = items
         return item

@@ -21,7 +21,7 @@ from raftcoord.rpc.connection import Connection
 class StoreStatePublisher:
     """Sends the ``StoreState`` of participant ``name`` to the instance on ``conn``. An idle instance costs nothing."""
 
-    __slots__ = ("_bound_ms", "_conn", "_name", "_replica", "_sent")
+    __slots__ = ("_bound_ms", "_checked_index", "_conn", "_name", "_replica", "_sent")
 
     def __init__(self, replica: ReplicatedLedger, conn: Connection, name: str) -> None:
         self._replica = replica
@@ -29,8 +29,13 @@ class StoreStatePublisher:
         self._name = name
         self._bound_ms = replica.ledger.participants[name].at_ms
         self._sent: object = None
+        self._checked_index: int | None = None
 
     def send_if_changed(self) -> None:
+        index = self._replica.applied_index
+        if index == self._checked_index:  # only a log entry changes the ledger
+            return
+        self._checked_index = index
         ledger = self._replica.ledger
         known_losses = ledger[Damages].get_losses(self._name)
         commits = ledger[Commits].get_txids(self._name, self._bound_ms)
@@ -38,7 +43,7 @@ class StoreStatePublisher:
         if (known_losses, commits) != self._sent:
             votes = losses.list_open_commits(self._replica, self._name) if self._sent is None else ()
             self._sent = (known_losses, commits)
-            state = StoreState(self._replica.applied_index, bool(known_losses.open), commits, votes)
+            state = StoreState(index, bool(known_losses.open), commits, votes)
             self._conn.notify(STORE_STATE, list(state))
 
 

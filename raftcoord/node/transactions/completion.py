@@ -58,15 +58,16 @@ class AckBatcher:
 
     def add(self, txid: TxId, branch: str, *, is_urgent: bool = False) -> None:
         """Queue ``branch``'s acknowledgement of ``txid``, if the ledger lists the branch as outstanding."""
-        decision = self._replica.ledger.decision(txid)
+        ledger = self._replica.ledger
+        decision = ledger.decision(txid)
         if decision is None or branch not in decision.outstanding:
             return
         self._gathered.setdefault(txid, set()).add(branch)
         if len(self._gathered) > self._bounds.acks_held_max:
             del self._gathered[next(iter(self._gathered))]
-        if txid in self._replica.ledger[LockTable].transactions:
+        if txid in ledger[LockTable].transactions:
             self._is_awaited |= self._gathered.get(txid, set()).issuperset(decision.outstanding)
-        self._is_awaited |= txid in self._replica.ledger[Sagas].by_txid
+        self._is_awaited |= txid in ledger[Sagas].by_txid
         becomes_urgent = is_urgent and not self._is_urgent
         self._is_urgent |= is_urgent
         if self._proposing:
@@ -136,7 +137,7 @@ class AckBatcher:
                 is_due = self._is_awaited or len(self._gathered) >= self._bounds.acks_gathered_max
                 self._schedule_proposal(0 if is_due else self._batch_delay_ms)
 
-        command = Complete(tuple((txid, tuple(sorted(branches))) for txid, branches in batch.items()))
+        command = Complete(tuple([(txid, tuple(sorted(branches))) for txid, branches in batch.items()]))
         self._propose_commits(self._participant_commits)
         self._proposing = True
         if not try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, on_result):

@@ -288,7 +288,12 @@ class _DeliveryQueue:
     # -- sending --------------------------------------------------------------------------------------------------
 
     def _send_ready(self) -> None:
-        while (queue := self._select_queue()) and self.in_flight < self._bounds.deliveries_in_flight_max:
+        in_flight_max = self._bounds.deliveries_in_flight_max
+        while self.in_flight < in_flight_max:
+            may_retry = self._retries.count and 2 * len(self._retries_in_flight) < in_flight_max
+            queue = self._retries if may_retry else self._ready
+            if not queue.count:
+                return
             session = self._delivery.sessions.pick(self._name, for_outcome=True)
             if session is None:
                 return
@@ -320,12 +325,6 @@ class _DeliveryQueue:
         outcome.is_searched = True
         (self._retries if outcome.failures else self._ready).add(outcome.client_tag, outcome)
         self._send_ready()
-
-    def _select_queue(self) -> Turns[_PendingDelivery]:
-        """Return the retries if one is due and they are below their share, and otherwise the new outcomes."""
-        if self._retries and 2 * len(self._retries_in_flight) < self._bounds.deliveries_in_flight_max:
-            return self._retries
-        return self._ready
 
     def _send(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
         self.in_flight += 1
@@ -388,14 +387,14 @@ class _DeliveryQueue:
     def _on_response(
         self, session: ParticipantSession, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None
     ) -> None:
-        session.responsive_at = self._timers.time()
+        now = session.responsive_at = self._timers.time()
         session.is_silent = False
         if failure is None:
             session.failed_outcomes.end()
         elif outcome.failures:
-            session.failed_outcomes.add_repeat(self._timers.time())
+            session.failed_outcomes.add_repeat(now)
         elif not _is_damage(outcome.verdict, failure):
-            session.failed_outcomes.add(self._timers.time())
+            session.failed_outcomes.add(now)
         if self.pending.get(outcome.txid) is not outcome:
             return
         if failure is None:
@@ -494,7 +493,8 @@ class _DeliveryQueue:
         self._remove_pending(outcome)
         if outcome.session is not None:
             self._end_attempt(outcome)
-        self._timers.cancel(outcome.timer)
+        else:
+            self._timers.cancel(outcome.timer)
         for notify in outcome.on_acknowledged:
             notify()
 
