@@ -93,6 +93,8 @@ class Founding:
         if identities := self._identities.unsaved:
             peers = {str(name): identity for name, identity in identities.items()}
             return self._make_write_job(Write(peers=peers), lambda: self._on_identities_stored(identities))
+        if self._identities.members is not None:
+            return None
         if invitation := self._identities.invitation:
             return self._make_write_job(Write(joined=invitation), self._on_joined)
         if founding := self._identities.founding_members:

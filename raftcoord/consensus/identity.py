@@ -481,8 +481,10 @@ class Identities:
 
         The newest membership is searched first, because an id in the local log may be uncommitted.
         """
-        sets = (self.reported, self.members, self.applied)
-        return next((member for each in sets if each is not None if (member := each.find_by_identity(identity))), None)
+        for members in (self.reported, self.members, self.applied):
+            if members is not None and (member := members.find_by_identity(identity)):
+                return member
+        return None
 
     # -- storing --------------------------------------------------------------------------------------------------
 

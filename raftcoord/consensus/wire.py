@@ -60,7 +60,7 @@ def size_of(message: Message) -> int:
     """Return the total size of the entries in ``message``, in bytes."""
     match message["type"]:
         case "append_entries":
-            return sum(len(data) for data, _, _ in message["entries"])
+            return sum([len(data) for data, _, _ in message["entries"]])
         case "propose":
             return sum(map(len, message["entries"]))
     return 0
