@@ -24,7 +24,7 @@ class ClusterTime(NamedTuple):
 
     def _list_known_ms(self) -> list[int]:
         """Return the known clocks, latest first."""
-        return sorted((self.own_ms + each for each in (0, *self.offsets_ms) if each is not None), reverse=True)
+        return sorted([self.own_ms + each for each in (0, *self.offsets_ms) if each is not None], reverse=True)
 
     @property
     def reached_ms(self) -> int:

@@ -8,7 +8,7 @@ defines its commands, its stored form, and its part of a snapshot.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import MethodType
-from typing import Final, cast
+from typing import Any, Final
 
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.cluster_id import ClusterIdTable
@@ -59,7 +59,7 @@ class Ledger:
     """
 
     def __init__(self, stored: Mapping[str, TableContent] = _NO_STORED_TABLES) -> None:
-        self._tables: dict[type[Table], Table] = {}
+        self._tables: dict[type[Table], Any] = {}
         for kind in TABLES:
             self._tables[kind] = kind(self, stored.get(kind.name, EMPTY))
         self._rules: dict[type, Callable[[Command, int, int], Result]] = {
@@ -67,6 +67,11 @@ class Ledger:
         }
         self._locked = self[LockTable].transactions
         self._sagas = self[Sagas]
+        self._cluster_id = self[ClusterIdTable]
+        self._version = self[ClusterVersion]
+        self._horizon = self[Horizon]
+        self._participants = self[Participants]
+        self._members = self[ClusterMembers]
         decisions, damages = self[Decisions], self[Damages]
         self.decision: Callable[[TxId], Decision | None] = decisions.decision
         self.state: Callable[[TxId], State] = decisions.state
@@ -80,7 +85,8 @@ class Ledger:
 
     def __getitem__[T: Table](self, table: type[T]) -> T:
         """Return the instance of the given table class."""
-        return cast("T", self._tables[table])
+        found: T = self._tables[table]
+        return found
 
     def __iter__(self) -> Iterator[Table]:
         """Iterate over the tables in the order of TABLES."""
@@ -96,14 +102,14 @@ class Ledger:
         if self._sagas.by_txid:
             rule = partial(self._sagas.apply_and_clean_up, rule)
         if self._locked:
-            return cast("Result", self[LockTable].apply_and_release(rule, command, term, index))
+            rule = partial(self[LockTable].apply_and_release, rule)
         return rule(command, term, index)
 
-    def apply_all(self, commands: Sequence[Command], term: int, index: int) -> list[Result]:
+    def apply_all(self, commands: Sequence[Any], term: int, index: int) -> Sequence[Result]:
         """Apply the commands of the entry at (term, index) in order, with a fast path for decision-only entries."""
         has_saga = self._sagas.by_txid and self._sagas.is_affected(commands)
         if not (self._locked or has_saga) and set(map(type, commands)) == {Decide}:
-            return cast("list[Result]", self[Decisions].decide_all(cast("Sequence[Decide]", commands), term, index))
+            return self[Decisions].decide_all(commands, term, index)
         return [self.apply(command, term, index) for command in commands]
 
     def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
@@ -112,7 +118,7 @@ class Ledger:
 
     def change_members(self, members: Members) -> None:
         """Apply a committed membership change."""
-        self[ClusterMembers].change(members)
+        self._members.change(members)
 
     @property
     def changed_count(self) -> int:
@@ -142,12 +148,12 @@ class Ledger:
     @property
     def cluster(self) -> str:
         """The cluster id, or "" before the cluster is bootstrapped."""
-        return self[ClusterIdTable].cluster
+        return self._cluster_id.cluster
 
     @property
     def version(self) -> int:
         """The cluster's version, which all members can read."""
-        return self[ClusterVersion].number
+        return self._version.number
 
     @property
     def enrolled(self) -> Mapping[str, str]:
@@ -155,17 +161,17 @@ class Ledger:
 
         Only a ledger from before its membership table has any.
         """
-        return self[ClusterIdTable].enrolled
+        return self._cluster_id.enrolled
 
     @property
     def ticket_keys(self) -> SetTicketKeys:
         """The keys that sign tickets."""
-        return self[ClusterIdTable].ticket_keys
+        return self._cluster_id.ticket_keys
 
     @property
     def horizon_ms(self) -> int:
         """The horizon (Unix time, ms). Finished transactions before it are forgotten."""
-        return self[Horizon].ms
+        return self._horizon.ms
 
     @property
     def lost_until_ms(self) -> int:
@@ -185,12 +191,12 @@ class Ledger:
     @property
     def participants(self) -> Mapping[str, Binding]:
         """Identity bindings, keyed by participant name. Each change replaces the mapping."""
-        return self[Participants].by_name
+        return self._participants.by_name
 
     @property
     def members(self) -> Members | None:
         """The latest applied membership, or None if it is unknown."""
-        return self[ClusterMembers].members
+        return self._members.members
 
     @property
     def open_count(self) -> int:

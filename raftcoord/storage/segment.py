@@ -75,9 +75,10 @@ class Segment(NamedTuple):
 
     def encode_batch(self, before: BatchLink, body: bytes) -> tuple[bytes, BatchLink]:
         """Encode the batch that follows ``before``, and return its bytes and its link."""
-        link = BatchLink(before.number + 1, crc32(body, self._crc_seed))
+        seed = self._crc_seed
+        link = BatchLink(before.number + 1, crc32(body, seed))
         head = _HEAD.pack(len(body), link.number, before.crc, link.crc)
-        content = head + crc32(head, self._crc_seed).to_bytes(4, "big") + body
+        content = head + crc32(head, seed).to_bytes(4, "big") + body
         if len(content) <= _SECTOR_PAYLOAD_BYTES:
             return content.ljust(_SECTOR_PAYLOAD_BYTES, b"\0") + _MARKER, link
         parts = [content[at : at + _SECTOR_PAYLOAD_BYTES] for at in range(0, len(content), _SECTOR_PAYLOAD_BYTES)]

@@ -182,11 +182,8 @@ class Complete(NamedTuple):
     acks: BranchesByTxid
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        return (
-            ""
-            if all(len(branches) <= limits.BRANCHES_MAX for _, branches in self.acks)
-            else out_of_bounds_message(self)
-        )
+        longest = max([len(branches) for _, branches in self.acks], default=0)
+        return "" if longest <= limits.BRANCHES_MAX else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -411,9 +408,9 @@ class Decisions(Table):
             known = self._open.get(txid)
             if known is None:
                 continue
-            left = tuple(branch for branch in known.outstanding if branch not in branches)
+            left = tuple([branch for branch in known.outstanding if branch not in branches])
             if left != known.outstanding:
-                self._put(known._replace(outstanding=left))
+                self._put(known.with_outstanding(left))
                 changed = True
         return CHANGED if changed else UNCHANGED
 
