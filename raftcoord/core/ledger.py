@@ -7,6 +7,7 @@ defines its commands, its stored form, and its part of a snapshot.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from types import MethodType
 from typing import Any, Final
 
@@ -105,12 +106,16 @@ class Ledger:
             rule = partial(self[LockTable].apply_and_release, rule)
         return rule(command, term, index)
 
-    def apply_all(self, commands: Sequence[Any], term: int, index: int) -> Sequence[Result]:
-        """Apply the commands of the entry at (term, index) in order, with a fast path for decision-only entries."""
-        has_saga = self._sagas.by_txid and self._sagas.is_affected(commands)
-        if not (self._locked or has_saga) and set(map(type, commands)) == {Decide}:
-            return self[Decisions].decide_all(commands, term, index)
-        return [self.apply(command, term, index) for command in commands]
+    def apply_all(self, commands: Sequence[Command], term: int, index: int) -> list[Result]:
+        """Apply the commands of the entry at (term, index) in order. Consecutive decisions are applied together."""
+        results: list[Result] = []
+        for kind, group in groupby(commands, type):
+            run: list[Any] = list(group)
+            if kind is Decide and not (self._locked or (self._sagas.by_txid and self._sagas.is_affected(run))):
+                results += self[Decisions].decide_all(run, term, index)
+            else:
+                results += [self.apply(command, term, index) for command in run]
+        return results
 
     def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
         """Return whether applying these commands now would change only decisions, and what is recorded for each."""

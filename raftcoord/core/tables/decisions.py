@@ -255,7 +255,7 @@ class Decisions(Table):
 
     # -- lookups --------------------------------------------------------------------------------------------------
 
-    def is_before_horizon(self, txid: TxId) -> bool:
+    def is_before_horizon(self, txid: bytes) -> bool:
         """Return whether ``txid`` is older than the horizon."""
         return txid < self.bound
 
@@ -285,7 +285,7 @@ class Decisions(Table):
             return found.state
         return State.FORGOTTEN if txid < self.bound or self.is_in_lost_range(txid) else State.UNDECIDED
 
-    def is_in_lost_range(self, txid: TxId) -> bool:
+    def is_in_lost_range(self, txid: bytes) -> bool:
         """Return whether the decision of ``txid`` may be lost, so that a missing decision proves nothing."""
         since, until = self.gap
         return since <= txid < until
