@@ -202,8 +202,10 @@ class MembershipHistory:
 
     def before(self, index: int) -> Members | None:
         """Return the members before the entry ``index``, or None if the log does not show them."""
-        found = next((each for _, each in reversed(self._sets) if each.at < index), None)
-        return None if found is None or found.from_peer else found.members
+        for _, each in reversed(self._sets):
+            if each.at < index:
+                return None if each.from_peer else each.members
+        return None
 
     def add(self, index: int, term: int, members: Members) -> None:
         """Add the membership from the entry at (index, term)."""

@@ -48,9 +48,8 @@ def decode(row: Any) -> Message:
     name, fields = _LAYOUT_BY_KIND[row[0]]
     if len(row) != len(fields) + 1:
         _raise_protocol_error(f"{name} with {len(row) - 1} fields instead of {len(fields)}")
-    message: Message = {"type": name}
-    for field, value in zip(fields, row[1:], strict=True):
-        message[field] = _validate_field(name, field, value)
+    message: Message = dict(zip(fields, row[1:], strict=True), type=name)
+    _validate_fields(message, fields)
     if name == "append_entries":
         _check_sequence(message)
     return message
@@ -71,15 +70,16 @@ def is_heartbeat(message: Message) -> bool:
     return message["type"] in ("append_entries", "next_node_idx")
 
 
-def _validate_field(name: str, field: str, value: Any) -> Any:
-    if field == "entries":
-        return _decode_entries(name, value)
-    if field in _BOOLEAN_FIELDS:
-        if type(value) is not bool:
-            _raise_protocol_error(f"{name} whose {field} is not true or false")
-    elif type(value) is not int or not 0 <= value <= NUMBER_MAX:
-        _raise_protocol_error(f"{name} whose {field} is not a number from 0 to 2^63-1")
-    return value
+def _validate_fields(message: Message, fields: tuple[str, ...]) -> None:
+    for field in fields:
+        value = message[field]
+        if field == "entries":
+            message[field] = _decode_entries(message["type"], value)
+        elif field in _BOOLEAN_FIELDS:
+            if type(value) is not bool:
+                _raise_protocol_error(f"{message['type']} whose {field} is not true or false")
+        elif type(value) is not int or not 0 <= value <= NUMBER_MAX:
+            _raise_protocol_error(f"{message['type']} whose {field} is not a number from 0 to 2^63-1")
 
 
 def _decode_entries(name: str, rows: Any) -> list[Any]:

@@ -186,7 +186,7 @@ h7_no_checksum = replacing((segment.Segment, "_read_body", _read_body_unchecked)
 
 h8_pickle_in_the_engine = replacing((library._module, "pickle", pickle))
 h8_whatever_comes_over_the_wire = replacing(
-    (wire, "_validate_field", lambda name, field, value: value), (wire, "_check_sequence", lambda message: None)
+    (wire, "_validate_fields", lambda message, fields: None), (wire, "_check_sequence", lambda message: None)
 )
 
 
