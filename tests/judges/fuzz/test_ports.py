@@ -138,8 +138,8 @@ def test_every_request_gets_definite_response(
                     assert decision.verdict is Verdict.COMMIT
                     assert set(params[1]) <= {name for name, script in participants if any(is_a_yes(a) for a in script)}
             for method, params in asked_by_branch:
-                for conn in conns:
-                    if not conn.closed:
+                for bank, conn in zip(banks, conns, strict=True):
+                    if not conn.closed and ... not in bank.script:  # such a script closes the connection itself
                         await definite(conn.request(method, params))
             assert not caller.conn.closed
 
