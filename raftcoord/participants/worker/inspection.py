@@ -7,7 +7,7 @@ or a custom participant has no method that returns a payload. Its instance keeps
 import asyncio
 import heapq
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -75,18 +75,13 @@ class Inspector:
             read = partial(self._release, TxId(params[0]), params[1], monotonic() + ANSWER_MS / 1000)
         else:
             raise LocalProtocolError(f"{RELEASE_METHOD} takes a txid and a flag")
-        loop = asyncio.get_running_loop()
 
-        def reply(done: Future[dict[str, Any]]) -> None:
+        def reply(done: asyncio.Future[dict[str, Any]]) -> None:
             self._open_reads -= 1
             if not conn.closed and not done.cancelled():
                 conn.reply(request_id, done.result())
 
-        def on_done(done: Future[dict[str, Any]]) -> None:
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(reply, done)
-
-        executor.submit(_report_errors, read).add_done_callback(on_done)
+        asyncio.get_running_loop().run_in_executor(executor, _report_errors, read).add_done_callback(reply)
         self._open_reads += 1
 
     def _list(self, after: Sequence[TxId]) -> dict[str, Any]:
