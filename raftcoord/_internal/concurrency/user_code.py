@@ -36,6 +36,8 @@ from raftcoord.errors import LocalProtocolError
 STEP_THREADS_MAX: Final = 1_024
 """Maximum threads for the blocking calls of asynchronous transactions: plain functions and home database queries."""
 
+_PLAIN_TYPES: Final = frozenset({type(None), bool, int, str, list, dict})
+"""The usual types of results. They are neither awaitable nor generators, and the checks for that are slow."""
 
 Runner = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in an event loop, blocks until it ends, and returns its result."""
@@ -160,7 +162,7 @@ def call_blocking[T](function: Callable[..., T], /, *arguments: Any, advice: str
     Raises LocalProtocolError if the function returns an awaitable. ``advice`` is appended to the error message.
     """
     result = function(*arguments, **keywords)
-    if result is not None:  # None is the usual result, and the checks are slow
+    if type(result) not in _PLAIN_TYPES:
         check_finished(function, result, advice)
     return result
 
@@ -220,8 +222,8 @@ def _call_wrapping_stop_iteration(function: Callable[..., Any], /, *arguments: A
 
 
 def _await_if_needed(runner: Runner, function: Callable[..., Any], result: Any) -> Any:
-    if result is None:  # the usual result, for which the other checks are slow
-        return None
+    if type(result) in _PLAIN_TYPES:
+        return result
     return (
         runner(_await_nested(function, result)) if inspect.isawaitable(result) else _refuse_generator(function, result)
     )

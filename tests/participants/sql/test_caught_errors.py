@@ -139,7 +139,8 @@ def test_function_may_leave_another_database_selected(database: Database) -> Non
         run(connection, "USE information_schema")
 
     with create(database, reserve=write_and_leave, confirm=write_and_leave) as shop:
-        assert shop.prepare(txid := TxId.new(), 1) == Vote.yes()
+        txid = TxId.new()
+        assert shop.prepare(txid, 1) == Vote.yes()
         shop.commit(txid)
     assert count_sales(database) == 2
 
