@@ -260,10 +260,11 @@ class ManagedParticipant(SeveralClusters):
         return bool(self._describe_loss()) and txid.ms <= self._refusing_since_ms
 
     def _describe_loss(self) -> str:
-        why = next(filter(None, (part.history.refusal for part in tuple(self._parts.values()))), "")
-        if not why:
-            self._refusing_since_ms = math.inf
-        return f"{why} in each of its clusters" if why and len(self._parts) > 1 else why
+        for part in tuple(self._parts.values()):
+            if why := part.history.refusal:
+                return f"{why} in each of its clusters" if len(self._parts) > 1 else why
+        self._refusing_since_ms = math.inf
+        return ""
 
     def _check_can_vote(self) -> None:
         """Raise a retryable VoteNo if the store has lost commits of any cluster, or if its settings can lose some."""

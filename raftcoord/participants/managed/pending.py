@@ -121,4 +121,4 @@ class BlockedPrepares:
 
     def next_retry_ms(self) -> int | None:
         """Return the Unix time (ms) of the next retry, or None."""
-        return min((each.due_ms for each in tuple(self._blocked.values()) if each.due_ms is not None), default=None)
+        return min([each.due_ms for each in tuple(self._blocked.values()) if each.due_ms is not None], default=None)

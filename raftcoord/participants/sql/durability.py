@@ -39,12 +39,12 @@ class DurabilityCheck:
     @property
     def risk(self) -> str:
         """The lossy settings that the last check has found, with the remedy, or ""."""
-        return self._found if self._is_enabled() else ""
+        return self._found if self._found and self._is_enabled() else ""
 
     def is_due(self, session: DriverSession) -> bool:
-        if not self._is_enabled() or not isinstance(session.database.checks, ServerChecks):
+        if monotonic() < self._checked_at + INTERVAL_S and session in self._checked:
             return False
-        return session not in self._checked or monotonic() >= self._checked_at + INTERVAL_S
+        return session.has_socket and self._is_enabled() and isinstance(session.database.checks, ServerChecks)
 
     def run(self, session: DriverSession) -> None:
         """Read the settings outside a transaction. Raises ConnectionLost."""

@@ -110,12 +110,11 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
         return super().execute(statement)
 
     def _commit_and_end_request(self, ahead: Sequence[str]) -> Result:
-        """Commit if ``ahead`` succeeds, or else roll back, and do the work of ``end_request``, in one round trip."""
-        ending = ["ROLLBACK", *self._end_request_sql()]
-        committed, *later = self._run_pipeline([pipeline.compound_sql([*ahead, "COMMIT"]), *ending])
-        if isinstance(_combine_responses(later), Result):  # otherwise, ``end_request`` repeats it
-            self._forget_request()
-        return self._check_commit(committed)
+        """Run ``ahead``, commit, and do the work of ``end_request``. Roll back if one of them fails."""
+        committing = pipeline.compound_sql([*ahead, "COMMIT", *self._end_request_sql()])
+        result = self._check_commit(self._run_pipeline([committing, "ROLLBACK"])[0])
+        self._forget_request()
+        return result
 
     def commit_and_begin(self, ahead: Sequence[str], make_opening: Callable[[], Statement]) -> Result | SqlError:
         self._holds_writes = False  # autocommit stays off. Turning it on would commit, even after ``ahead`` has failed
