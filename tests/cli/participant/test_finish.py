@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -9,10 +10,17 @@ import pytest
 from raftcoord import TxId, testing
 from raftcoord.api.messages import inspection as messages
 from raftcoord.client.transport import failover
+from raftcoord.core.participant import release_command
+from raftcoord.databases import drivers
+from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.participants.worker import inspection
 from raftcoord.testing.one_node import OneNodeCluster
+from tests.admin.doctor.wallets import run_transaction
 from tests.cli.participant.test_running_payloads import Custom, read, run
+from tests.databases.banks import new_database
+from tests.judges.participants.generated import actions
+from tests.participants.interface.test_clusters import EAST, WEST, joined
 from tests.support.until import until
 
 SIGNED = ("--as", "ann", "--why", "order 4711")
@@ -35,6 +43,27 @@ class Holding(Custom):
             return False
         self.releases[txid] = calls_again
         return True
+
+
+class Shop(DatabaseParticipant):
+    """Its ``confirm`` commits after the first of two writes, and then fails until ``is_fixed`` is set."""
+
+    schema = ("CREATE TABLE IF NOT EXISTS effects (id INT, what VARCHAR(20))",)
+    is_fixed = False
+
+    def reserve(self, connection: Any, order: int) -> None:
+        pass
+
+    def confirm(self, connection: Any, order: int) -> None:
+        cursor = connection.cursor()
+        cursor.execute(f"INSERT INTO effects VALUES ({order}, 'paid')")
+        cursor.execute("CREATE TABLE IF NOT EXISTS reports (id INT)")
+        if not self.is_fixed:
+            raise KeyError("price")
+        cursor.execute(f"INSERT INTO effects VALUES ({order}, 'shipped')")
+
+    def cancel(self, connection: Any, order: int) -> None:
+        pass
 
 
 @pytest.fixture
@@ -112,3 +141,38 @@ def test_release_that_waits_behind_a_hung_function_is_logged_and_dropped(
     assert shop.releases == {}
     ((what, _, _),) = list_acts(cluster)
     assert what == f"held branch shop of {txid} released to be called again, but not confirmed"
+
+
+def test_guides_procedure_applies_each_write_once(cluster: OneNodeCluster, mariadb: Any) -> None:
+    url = mariadb.create_database(new_database())
+    cluster.serve(lambda: Shop("shop", url), "shop")
+    repaired, undone = submit(cluster, 1), submit(cluster, 2)
+    for txid in repaired, undone:
+        until(lambda txid=txid: release_command("shop", txid) in " ".join(cluster.client().admin.why(txid).sentences))
+    assert {each["payload"] for each in read("participant", "prepared", "shop")["branches"]} == {1, 2}
+
+    cluster.serve(lambda: type("Fixed", (Shop,), {"is_fixed": True})("shop", url), "shop")
+    run_transaction(url, "INSERT INTO effects VALUES (1, 'shipped')", "DELETE FROM effects WHERE id = 2")
+    finish(repaired, "--repaired")
+    finish(undone, "--call-again")
+
+    until(lambda: not cluster.client().admin.transactions("open"), "both branches are finished")
+    with closing(drivers.connect(url)) as session:
+        effects = actions.run(session.connection, "SELECT * FROM effects")
+    assert sorted(effects) == [(1, "paid"), (1, "shipped"), (2, "paid"), (2, "shipped")]
+    assert "no held branch" in finish(undone, "--call-again", code=2)
+
+
+def test_release_selects_the_branch_of_its_own_cluster(mariadb: Any) -> None:
+    with closing(Shop("shop", mariadb.create_database(new_database()))) as shop:
+        east, west = joined(shop, east=EAST, west=WEST)
+        txid = TxId.new()
+        for part in east, west:
+            part.prepare(txid, 1)
+            with pytest.raises(ParticipantFailed):
+                part.commit(txid)
+
+        assert west._release_held(txid, calls_again=False)
+        west.commit(txid)
+        with pytest.raises(ParticipantFailed, match="participant finish"):
+            east.commit(txid)

@@ -11,7 +11,7 @@ import pytest
 from raftcoord import Client, ConfigError
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from tests.databases.banks import Bank, SqliteBank
+from tests.databases.banks import Bank, SqliteBank, new_database
 from tests.databases.conftest import pg
 from tests.judges.releases.commits import PREVIOUS_RELEASE
 from tests.judges.releases.node_of_a_release import FIRST, MODULE
@@ -23,7 +23,7 @@ from tests.support.until import until
 
 __all__ = ["pg"]
 
-WORK, SERVICE = (Path(__file__).with_name(f"{name}_of_a_release.py") for name in ("work", "service"))
+WORK, SERVICE, HELD = (Path(__file__).with_name(f"{name}_of_a_release.py") for name in ("work", "service", "held"))
 COMMANDS = """
 import sys
 from raftcoord_cli.main import main
@@ -88,6 +88,14 @@ def test_database_participant_branches_are_finished_once(releases: tuple[Path, P
         for source, role in zip(releases, ("reserve", "settle"), strict=True):
             run(source, WORK, role, store.url, cwd=tmp_path)
         assert [call for (call,) in store.sql("SELECT call FROM calls ORDER BY rowid")] == CALLS
+
+
+def test_rollback_calls_no_function_that_has_committed_by_itself(previous: Path, mariadb: Any, tmp_path: Path) -> None:
+    url = mariadb.create_database(new_database())
+    run(ROOT, HELD, "fail", url, "alone", cwd=tmp_path)
+    for source, mode in (previous, "alone"), (previous, "shared"), (ROOT, "alone"):
+        calls = run(source, HELD, "serve", url, mode, cwd=tmp_path)
+        assert set(calls) == {"reserve first", "reserve second", "confirm first", "cancel second"}
 
 
 @pytest.mark.slow("it starts a node and four programs")
