@@ -65,7 +65,8 @@ COPY_ADVICE: Final = (
 """Precedes the remedy for a state that belongs to another cluster. The nodes cannot tell a copy from its original."""
 
 FAILING_OUTCOME_ADVICE: Final = (
-    f"Do not make its change by hand, or the retry makes it again; see {FAILING_OUTCOME_SECTION}"
+    "Unless the error asks for a repair, do not make its change by hand, or the retry makes it again; see "
+    f"{FAILING_OUTCOME_SECTION}"
 )
 """The advice for a failing commit or abort, whose next retry could repeat a manual repair."""
 

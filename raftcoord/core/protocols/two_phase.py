@@ -165,11 +165,7 @@ Effect = SendPrepare | ProposeDecide | Reply | ReplyTxidUsed | ReplyInDoubt | De
 # -- states -------------------------------------------------------------------------------------------------------
 
 
-class _TableKey(enum.Enum):
-    __hash__ = object.__hash__  # Enum's own is a Python function, and a transaction needs 17 hashes
-
-
-class Phase(_TableKey):
+class Phase(enum.Enum):
     NEW = "new"
     PREPARING = "preparing"
     DECIDING = "deciding"
@@ -177,7 +173,7 @@ class Phase(_TableKey):
     DONE = "done"
 
 
-class Ballot(_TableKey):
+class Ballot(enum.Enum):
     """The state of one branch's vote."""
 
     WAITING = "not asked yet"
@@ -188,7 +184,7 @@ class Ballot(_TableKey):
     SILENT = "no answer"
 
 
-class BallotEvent(_TableKey):
+class BallotEvent(enum.Enum):
     """An event that changes a ballot."""
 
     ASKED = "asked"
@@ -198,7 +194,7 @@ class BallotEvent(_TableKey):
     LOST = "lost"
 
 
-class ProposalOutcome(_TableKey):
+class ProposalOutcome(enum.Enum):
     """How the recorded decision relates to this coordinator's proposal."""
 
     OURS = "COMMIT with our branches"
@@ -308,34 +304,33 @@ class Coordinator:
         move = MOVES.get((self.phase, type(event)))
         if move is None:
             broken(f"a coordinator that is {self.phase.value} was given {type(event).__name__}")
-        # The table chooses the move, and the event supplies its arguments. Patterns that capture would be slower.
-        match event:
-            case _ if move is Move.BEGIN:
+        match move, event:  # the table chooses the move; the event supplies its arguments
+            case Move.COUNT, BranchVoted(branch, vote, False):
+                return self._on_vote(branch, vote)
+            case Move.COUNT, BranchVoted(branch, vote):
+                self._update_ballot(branch, BallotEvent.LOST)
+                return self._abort_after_no(branch, vote)
+            case Move.COUNT, Lost(branch, why, cause):
+                self._update_ballot(branch, BallotEvent.LOST)
+                return self._abort(no_vote_reason(branch, why), branch, cause)
+            case Move.BEGIN, _:
                 self.phase = Phase.PREPARING
                 return self._request_votes()
-            case BranchVoted() if move is Move.COUNT and not event.may_be_prepared:
-                return self._on_vote(event.branch, event.vote)
-            case ProposalDecided() if move is Move.CONCLUDE:
-                return self._conclude(event.result)
-            case BranchAcknowledged() if move is Move.TICK_OFF:
-                self._waiting_for.discard(event.branch)
+            case Move.CONCLUDE, ProposalDecided(result):
+                return self._conclude(result)
+            case Move.TICK_OFF, BranchAcknowledged(branch):
+                self._waiting_for.discard(branch)
                 return [] if self._waiting_for else self._reply_to_caller()
-            case BranchVoted() if move is Move.COUNT:
-                self._update_ballot(event.branch, BallotEvent.LOST)
-                return self._abort_after_no(event.branch, event.vote)
-            case Lost() if move is Move.COUNT:
-                self._update_ballot(event.branch, BallotEvent.LOST)
-                return self._abort(no_vote_reason(event.branch, event.why), event.branch, event.cause)
-            case NotBegun() if move is Move.GIVE_UP:
-                return self._abort(event.reason, event.branch, event.cause)
-            case PrepareDeadline() if move is Move.GIVE_UP_WAITING:
-                return self._abort(*self._describe_late_vote(event.after_ms), AbortCause.NO_ANSWER)
-            case _ if move is Move.DOUBT:
+            case Move.GIVE_UP, NotBegun(reason, branch, cause):
+                return self._abort(reason, branch, cause)
+            case Move.GIVE_UP_WAITING, PrepareDeadline(after_ms):
+                return self._abort(*self._describe_late_vote(after_ms), AbortCause.NO_ANSWER)
+            case Move.DOUBT, _:
                 self.phase = Phase.DONE
                 return [ReplyInDoubt()]
-            case _ if move is Move.ANSWER:
+            case Move.ANSWER, _:
                 return self._reply_to_caller()
-            case _ if move is Move.IGNORE:
+            case Move.IGNORE, _:
                 return []
         broken(f"the move {move.name} cannot handle {type(event).__name__}")
 
@@ -354,7 +349,7 @@ class Coordinator:
             return self._abort_after_no(branch, vote)
         if not _COMMIT_BALLOTS.issuperset(self.ballots.values()):
             return []
-        prepared = tuple([branch for branch, ballot in self.ballots.items() if ballot is Ballot.YES])
+        prepared = tuple(branch for branch, ballot in self.ballots.items() if ballot is Ballot.YES)
         return self._propose(ProposeDecide(Verdict.COMMIT, prepared, "", ""))
 
     def _update_ballot(self, branch: str, said: BallotEvent) -> None:

@@ -410,7 +410,7 @@ class Decisions(Table):
                 continue
             left = tuple([branch for branch in known.outstanding if branch not in branches])
             if left != known.outstanding:
-                self._put(known.with_outstanding(left))
+                self._put(known._replace(outstanding=left))
                 changed = True
         return CHANGED if changed else UNCHANGED
 

@@ -178,14 +178,13 @@ def _make_model_reader(kind: Any, *, is_lenient: bool, is_nested: bool) -> Calla
 
 def _make_reader(kind: Any, where: str, build: _Build) -> Reader:
     """Build the reader for a type annotation."""
+    kind = _unwrap_new_type(kind)
     origin = typing.get_origin(kind)
     arguments = typing.get_args(kind)
     if kind in _PRIMITIVE_CHECKS:
         return _make_primitive_reader(*_PRIMITIVE_CHECKS[kind])
     if kind in _TEXT_PARSERS:
         return _make_text_reader(*_TEXT_PARSERS[kind])
-    if isinstance(kind, typing.NewType):
-        return _make_reader(kind.__supertype__, where, build)
     if kind is Any:
         return lambda value, _: value
     if origin is typing.Literal:
@@ -198,7 +197,7 @@ def _make_reader(kind: Any, where: str, build: _Build) -> Reader:
         return _make_tuple_reader(
             [_make_reader(each, where, build) for each in arguments if each is not ...], arguments[-1] is ...
         )
-    if origin is dict and arguments[0] is str:
+    if origin is dict and _unwrap_new_type(arguments[0]) is str:
         return _make_dict_reader(_make_reader(arguments[1], where, build))
     if isinstance(kind, type) and origin is None:
         if issubclass(kind, Enum):
@@ -289,8 +288,13 @@ def _make_tuple_reader(items: list[Reader], has_any_length: bool) -> Reader:
     return read
 
 
+def _unwrap_new_type(kind: Any) -> Any:
+    return _unwrap_new_type(kind.__supertype__) if isinstance(kind, typing.NewType) else kind
+
+
 def _has_payload_class(kind: Any) -> bool:
     """Return whether an annotation names a dataclass, model or Struct, directly or inside a container."""
+    kind = _unwrap_new_type(kind)
     if arguments := typing.get_args(kind):
         return any(map(_has_payload_class, arguments))
     return isinstance(kind, type) and (dataclasses.is_dataclass(kind) or is_model(kind) or is_struct(kind))

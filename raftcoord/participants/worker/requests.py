@@ -95,8 +95,8 @@ class RequestQueue:
         batch: list[Request] = []
         while self._waiting and len(batch) < _BATCH_MAX:
             incoming = self._waiting.popleft()
-            # A vote cannot count once its connection has closed. Commits and aborts are always applied.
-            if incoming.conn is None or not incoming.conn.closed or not isinstance(incoming.request, Prepare):
+            is_closed = incoming.conn is not None and incoming.conn.closed
+            if not (is_closed and isinstance(incoming.request, Prepare)):  # that vote could not count
                 self._running[id(incoming.request)] = incoming
                 batch.append(incoming.request)
         self._watch_oldest()

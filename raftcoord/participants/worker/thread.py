@@ -63,9 +63,9 @@ def _run_call(future: asyncio.Future[Any], function: Callable[..., Any], argumen
 
 
 def _stop_threads() -> None:
-    """End the threads of workers that were never stopped, because Python waits for them at exit."""
+    """At exit, end the threads of workers that were never stopped. As in an executor, a running method finishes."""
     for thread in list(_started):
-        thread.shutdown(wait=False)
+        thread.shutdown()
 
 
 threading._register_atexit(_stop_threads)  # type: ignore[attr-defined]

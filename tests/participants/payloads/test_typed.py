@@ -121,6 +121,14 @@ def test_new_type_is_read_as_its_base_type() -> None:
         read({"cents": "7"})
 
 
+def test_new_type_counts_as_its_base_type_in_a_key_and_in_a_union() -> None:
+    short = pydantic.create_model("Short", x=(int, ...))
+    long = pydantic.create_model("Long", x=(int, ...), y=(int, ...))
+    fields = [("counts", dict[NewType("Sku", str), int]), ("either", short | NewType("Named", long))]
+    order = make_payload_reader(make_dataclass("Order", fields))({"counts": {"tea": 1}, "either": {"x": 1, "y": 2}})
+    assert (order.counts, order.either) == ({"tea": 1}, long(x=1, y=2))
+
+
 def test_decimal_datetime_enum_and_tuple_are_parsed() -> None:
     assert make_payload_reader(Offer)(OFFER) == Offer(
         Decimal("1.50"), datetime(2030, 1, 2, tzinfo=UTC), Size.LARGE, (1, "a")
