@@ -1,7 +1,7 @@
 """Recognises the payload classes whose instances can be built without running any of the user's code.
 
 Nobody can observe when such a payload is validated, so that can happen before the previous request has committed
-(sql/chain.py). Anything that is not known to be harmless counts as the user's code.
+(sql/queues.py). Anything that is not known to be harmless counts as the user's code.
 """
 
 import dataclasses

@@ -286,6 +286,17 @@ class SetTransaction(Program):
         run(connection, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
 
 
+class HeldCursor(Program):
+    differs = "Participants: cursors in PostgreSQL"
+
+    def note(self, connection: Any, number: int) -> object:
+        run(connection, f"DECLARE held{number} CURSOR WITH HOLD FOR SELECT 1")
+        return "reserved"
+
+    def cancel(self, connection: Any, number: int) -> None:
+        run(connection, "INSERT INTO entries SELECT 0, name FROM pg_cursors WHERE name LIKE 'held%'")
+
+
 class SchemaPerTenant(Program):
     tables = (f"CREATE SCHEMA odd {ENTRIES}", f"CREATE SCHEMA even {ENTRIES}")
     query = "SELECT number, 'odd' FROM odd.entries UNION SELECT number, 'even' FROM even.entries ORDER BY 1"
