@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import NO_CHANGES, Changes, TableChange
-from raftcoord.errors import broken, check
+from raftcoord.errors import check
 from raftcoord.storage.journal import HardState
 from raftcoord.storage.records import INDEX_MAX, JOINED, OWN_ROWS, Entry, NodeState, get_epoch
 
@@ -67,10 +67,8 @@ def extent_after(w: Write, extent: Extent, applied_index: int) -> Extent:
         check(w.truncate_from > max(applied_index, first), "an applied log entry would be truncated")
         last = min(last, w.truncate_from - 1)
     for _, index, term in w.append:
-        if not index == last + 1 <= INDEX_MAX:
-            broken(f"log entry {index} would follow {last}")
-        if not 0 <= term <= INDEX_MAX:
-            broken(f"log entry {index} would have term {term}")
+        check(index == last + 1 <= INDEX_MAX, f"log entry {index} would follow {last}")
+        check(0 <= term <= INDEX_MAX, f"log entry {index} would have term {term}")
         last = index
     if w.drop_log_before is not None:
         kept = w.applied[0] if w.applied else applied_index
@@ -79,9 +77,9 @@ def extent_after(w: Write, extent: Extent, applied_index: int) -> Extent:
     return Extent(first, last)
 
 
-def check_hard_state(hard_state: HardState, old: HardState) -> None:
+def check_hard_state(hard_state: HardState | None, old: HardState) -> None:
     """Raise Halt if the term would decrease, or a second vote would be given in the same term."""
-    (term, vote), (old_term, old_vote) = hard_state, old
+    (term, vote), (old_term, old_vote) = hard_state or old, old
     check(old_term <= term <= INDEX_MAX, f"the term would go from {old_term} to {term}")
     check(term > old_term or old_vote in (None, vote), f"a second vote would be given in term {term}")
 
