@@ -115,7 +115,7 @@ def killed_after(make: Callable[[], Participant], payloads: tuple[Any, Any], mom
 
                 return run
 
-            DriverSession.run = counted(DriverSession.run)  # type: ignore[method-assign]
+            DriverSession._execute_all = counted(DriverSession._execute_all)  # type: ignore[method-assign]
             Service.call = counted(Service.call)  # type: ignore[method-assign]
             deadline_ms = int(time.time() * 1000) + 60_000
             done, undone = (

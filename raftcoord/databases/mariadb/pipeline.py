@@ -17,6 +17,8 @@ COM_QUERY: Final = 3
 SQL_LENGTH_MAX: Final = 1_000_000
 """The longest text of a pipeline. Each query must fit into one packet."""
 
+NO_SAVEPOINT: Final = "1305"
+"""The error for a savepoint that does not exist."""
 REQUIRE_ONE_ROW: Final = "IF ROW_COUNT() <> 1 THEN RELEASE SAVEPOINT raftcoord_none; END IF"
 """Fails like a function's missing savepoint, unless the previous statement has changed one row."""
 

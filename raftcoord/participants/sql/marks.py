@@ -5,13 +5,16 @@ write only *marks* the row, and raftcoord's last statement before its COMMIT rem
 That statement fails if the function has rolled the mark back. A mark that another transaction can see shows that a
 function has committed by itself, and has not succeeded yet:
 
-    the marked row is   the function was     a later request
-    aborted             reserve or do        gets a final refusal, or is acknowledged without ``cancel``
-    prepared            any other            fails, until an operator releases the branch, which is *held*
+    the function was    a later request
+    reserve or do       aborts the row, which keeps its mark. A prepare gets a final refusal, and an abort no ``cancel``
+    any other           fails, until an operator releases the branch, which is *held*
+
+Until then, a marked row is prepared, so that sweeps find it. A new row that began as aborted would also leave an entry
+in the index of states, whose duplicate check makes its ``cancel`` wait for other requests.
 
 The mark precedes the row's stored text. It names the final state, and has random digits that distinguish it from the
-mark that another instance writes after a rollback. A release without marks treats the first row as a tombstone. It
-cannot parse the second, which has too many parts, so it calls no function for either.
+mark that another instance writes after a rollback. A release without marks cannot parse such a text, which has too many
+parts, so it calls no function for the branch.
 """
 
 import os
@@ -42,6 +45,10 @@ def get_final_state(mark: str) -> BranchState:
     return BranchState(mark.removeprefix(PREFIX).partition("-")[0])
 
 
+def is_of_first_phase(mark: str) -> bool:
+    return bool(mark) and get_final_state(mark) is BranchState.PREPARED
+
+
 def make_refusal(function: str) -> Vote:
     """Return the vote of a branch whose first ``function`` has failed after its commit. A retry would write again."""
     return Vote.no(f"{function} has committed by itself, and then failed; see the participant's log")
@@ -56,6 +63,6 @@ def describe_refusal(function: str) -> str:
 
 def make_hold_error(function: str, participant: str, txid: TxId) -> ParticipantFailed:
     return ParticipantFailed(
-        f"{function} has committed by itself and has not finished, so it is not called again. Repair the data, and "
-        f"then run `{release_command(participant, txid)}`; see {_SECTION}"
+        f"{function} has committed by itself and has not finished, so it is not called again. Once no instance runs "
+        f"it, repair the data, and run `{release_command(participant, txid)}`; see {_SECTION}"
     )

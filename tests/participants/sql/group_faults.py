@@ -21,7 +21,7 @@ POSITIONS = {"alone": (0, 1), "start": (0, 3), "middle": (1, 3), "end": (2, 3)}
 """The index of the faulty request, and the size of its group."""
 FUNCTIONS = ("reserve", "confirm", "cancel")
 _PAYLOAD = "CASE WHEN state = 'prepared' THEN payload END"
-"""The payload column of a finished branch holds a random mark."""
+"""Only a prepared branch has a payload."""
 
 
 class Faulty(DatabaseParticipant):

@@ -14,7 +14,7 @@ from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare
 from raftcoord.participants.steps import DatabaseStep
 from raftcoord.tools.database_servers import DatabaseServer
-from raftcoord.types import TxId
+from raftcoord.types import TxId, Vote
 from tests.databases.banks import new_database
 from tests.judges.participants.generated.actions import Database, run
 from tests.participants.sql.orm.generated import OrmDatabase
@@ -151,3 +151,70 @@ def test_outcome_that_dies_after_its_commit_is_held_until_it_is_released(
         getattr(shop, method)(txid)
         assert not shop.prepared()
     assert count_sales(database) == 1 + calls_again
+
+
+@pytest.mark.parametrize("ending", ["COMMIT", "START TRANSACTION"])
+def test_function_that_has_committed_is_not_undone_by_a_later_request_of_its_group(
+    database: Database, ending: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Shop(DatabaseParticipant):
+        share_transactions = True
+
+        def reserve(self, connection: Any, payload: Any) -> None:
+            if payload == "commits":
+                run(connection, ending)
+                write(connection)
+
+        def confirm(self, connection: Any, payload: Any) -> None:
+            raise OSError("failed")
+
+        cancel = confirm
+
+    monkeypatch.setattr("raftcoord.participants.sql.requests.GROUP_COMMIT_S", 60.0)  # a busy machine ends groups early
+    with closing(Shop("shop", database.url)) as shop:
+        shop.prepare(earlier := TxId.new(), "plain")
+    with closing(Shop("shop", database.url)) as shop:
+        (_, vote), _ = shop.run([Prepare(TxId.new(), "commits", wall_ms() + 60_000), Commit(earlier)])
+    assert (vote, count_sales(database)) == (Vote.yes(), 1)
+
+
+def test_function_with_its_own_transaction_and_level_finishes_its_branch(database: Database) -> None:
+    def run_own_transaction(connection: Any) -> None:
+        for sql in "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "START TRANSACTION", WRITE, "COMMIT":
+            run(connection, sql)
+
+    with create(database, reserve=run_own_transaction, confirm=run_own_transaction) as shop:
+        for txid in TxId.new(), TxId.new():
+            assert shop.prepare(txid, 1) == Vote.yes()
+            shop.commit(txid)
+    assert count_sales(database) == 4
+
+
+def test_reserve_that_another_instance_has_reported_gets_no_yes_vote(database: Database) -> None:
+    """The report says that nothing undoes its writes, so an operator would undo them a second time."""
+    txid = TxId.new()
+
+    def commit_and_meet_abort(connection: Any) -> None:
+        run(connection, "COMMIT")
+        other.abort(txid)
+
+    with (
+        create(database, locks_rows=True, reserve=commit_and_meet_abort) as shop,
+        create(database, locks_rows=True, cancel=pytest.fail) as other,
+    ):
+        assert shop.prepare(txid, 1).cause is AbortCause.VOTED_NO
+        assert not shop.prepared()
+
+
+def test_cancel_does_not_wait_for_the_marked_row_of_another_branch(database: Database) -> None:
+    """InnoDB's check for duplicates locks the next entry, if the index of states has an old one for the same branch."""
+    earlier = TxId.new()
+    calls = []
+    run(database.observer, "START TRANSACTION WITH CONSISTENT SNAPSHOT")  # this keeps old entries
+    with (
+        create(database, locks_rows=True, cancel=calls.append) as other,
+        create(database, locks_rows=True, reserve=lambda _: other.abort(earlier)) as shop,
+    ):
+        other.prepare(earlier, 1)
+        assert shop.prepare(TxId.new(), 1) == Vote.yes()
+    assert len(calls) == 1

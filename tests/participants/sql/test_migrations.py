@@ -93,9 +93,10 @@ def test_group_and_caught_error_recover_too(url: str, function: Callable[[Any], 
     with make_shop(url, "reserve", function, shares=shares) as shop:
         assert count_failures(shop) == 0
         migrate(url, MIGRATIONS["varchar to uuid"])
-        assert count_failures(shop) == 1
+        failures = count_failures(shop)
+    assert failures == (not shares)  # a shared transaction is repeated, because raftcoord's plans are discarded too
     with psycopg.connect(url) as connection:
-        assert connection.execute("SELECT count(*) FROM bookings").fetchone() == (19,)
+        assert connection.execute("SELECT count(*) FROM bookings").fetchone() == (20 - failures,)
 
 
 @pytest.mark.parametrize("mistake", ["SELECT 1 / 0", "SELECT missing FROM bookings", "SELECT 'seat'::uuid"])

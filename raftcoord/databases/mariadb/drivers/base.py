@@ -142,6 +142,8 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
     """Whether that row has survived the end of the function's transaction, or None before such an end."""
     _has_met_rollback = False
     """Whether one of that function's errors has probably ended its transaction. An error has no server status."""
+    _plain_functions: frozenset[str] = frozenset()
+    """The functions that have kept their transaction in their last probed call."""
     _is_galera = False
     _lock_scope = ""
     """The name of the database that the connection had at its start."""
@@ -219,8 +221,7 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
             execute(self, _SET_READ_COMMITTED)
         if self._init_command:
             execute(self, self._init_command)
-            if not self.is_autocommit() or self._is_transaction_open():
-                execute(self, "COMMIT", "SET autocommit = 1")
+            execute(self, "COMMIT", "SET autocommit = 1")
 
     def read_isolation(self) -> str:
         return self._read_isolation_variable()[1].replace("-", " ")
@@ -267,9 +268,7 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
 
     def record_error(self, error: Exception) -> None:
         # A lock timeout usually leaves the transaction open. A lookup would then disturb the function.
-        self._has_met_rollback |= (
-            self._error_code(error) in _ROLLBACK_CODES and self._error_code(error) != _LOCK_WAIT_TIMEOUT
-        )
+        self._has_met_rollback |= self.can_roll_back(error) and self._error_code(error) != _LOCK_WAIT_TIMEOUT
         super().record_error(error)
 
     def _has_lost_transaction(self) -> bool:
@@ -285,12 +284,27 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         if self.on_error is None:
             return
         with contextlib.suppress(SqlError, ConnectionLost):
-            try:
-                execute(self, f"RELEASE {SAVEPOINT}")
-            except SqlError:
-                if self._find_own_row():
-                    return
+            if not self._release_savepoint() and self._find_own_row():
+                return
         super()._refuse(method)
+
+    def has_function_ended_transaction(self, function: str) -> bool:
+        """The server's status does not show an end by BEGIN, so each function's first call is probed too."""
+        if function in self._plain_functions and self._is_row_stored is None and self._reports_transaction():
+            return False
+        is_open = self._release_savepoint()
+        self._plain_functions = self._plain_functions | {function} if is_open else self._plain_functions - {function}
+        return not is_open
+
+    def _release_savepoint(self) -> bool:
+        """Release the function's savepoint, and return whether it has still existed."""
+        try:
+            execute(self, f"RELEASE {SAVEPOINT}")
+        except SqlError as error:
+            if error.code != pipeline.NO_SAVEPOINT:
+                raise
+            return False
+        return True
 
     def _reports_transaction(self) -> bool:
         """Return whether the server's last status has shown an open transaction. True if the driver hides it."""
@@ -336,7 +350,7 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
 
     def inspect_server(self) -> None:
         ((database, number),) = execute(self, "SELECT HEX(DATABASE()), CONNECTION_ID()", reads=True).rows
-        self._lock_scope = to_text(database)
+        self._lock_scope = to_text(database or "")
         self.schema_prefix = f"`{bytes.fromhex(self._lock_scope).decode().replace('`', '``')}`."
         self._connection_id = int(number)
         rows = execute(self, "SHOW SESSION VARIABLES LIKE 'wsrep_on'", reads=True).rows
@@ -444,15 +458,6 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         """Return whether a transaction is open. If the driver hides the server status, probe with a savepoint."""
         if hasattr(self.connection, "server_status"):
             return super().has_explicit_transaction()
-        return self._keeps_savepoints()
-
-    def _is_transaction_open(self) -> bool:
-        """Ask the server whether a transaction is open, without reading a table."""
-        if self.dialect is DATABASE.dialect:  # MariaDB refuses a savepoint after a read of an Aria table
-            return bool(execute(self, "SELECT @@in_transaction", reads=True).rows[0][0])
-        return self._keeps_savepoints()
-
-    def _keeps_savepoints(self) -> bool:
         try:
             execute(self, "SAVEPOINT raftcoord_probe", "RELEASE SAVEPOINT raftcoord_probe")
         except SqlError:
