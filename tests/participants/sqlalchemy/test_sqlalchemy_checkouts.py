@@ -196,16 +196,21 @@ def test_nothing_commits_after_a_second_session_has_rolled_the_request_back(url:
         assert connection.exec_driver_sql("SELECT * FROM orders").all() == []
 
 
-@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])  # SQLite refuses that commit
-def test_function_that_has_committed_the_connection_keeps_its_later_writes(url: str, start: Start) -> None:
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
+def test_function_that_commits_the_connection_is_refused_or_stored_whole(url: str, kind: str, start: Start) -> None:
     def reserve(session: Any) -> None:
         session.get_bind().commit()
         session.execute(sa.text("INSERT INTO orders VALUES (1)"))
 
     engine = create_engine(url)
-    prepare(start(engine, reserve))
+    reply = prepare(start(engine, reserve))
     with engine.connect() as connection:
-        assert connection.exec_driver_sql("SELECT * FROM orders").all() == [(1,)]
+        stored = connection.exec_driver_sql("SELECT * FROM orders").all()
+    if kind == "mariadb":  # it cannot refuse a commit
+        assert (reply, stored) == (Vote.yes(), [(1,)])
+    else:
+        assert reply != Vote.yes()
+        assert stored == []
 
 
 @pytest.mark.parametrize("kind", ["postgresql"])
