@@ -103,6 +103,10 @@ class OrmConnection(abc.ABC):
     def serve(self, driver_session: DriverSession, work: Callable[[], Replies]) -> Replies:
         """Call ``work`` in the ORM's transaction block. It serves one request, and commits."""
 
+    def run_transactions(self, work: Callable[[], None]) -> None:
+        """See ``ThreadSessions.run_transactions``."""
+        work()
+
     @abc.abstractmethod
     def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call the user's function, with the ORM's connection or session before ``arguments``."""
@@ -200,6 +204,9 @@ class OrmSessions(ThreadSessions):
             return self._connections[driver_session].serve(driver_session, lambda: begin_and_work(driver_session))
 
         return super().retry(serve_in_block, delays_s)
+
+    def run_transactions(self, session: DriverSession, work: Callable[[], None]) -> None:
+        self._connections[session].run_transactions(work)
 
     def _install_hooks(self, session: DriverSession, hooks: ExitStack) -> None:
         """Do nothing, because the ORM can return the connection to a pool at any time."""

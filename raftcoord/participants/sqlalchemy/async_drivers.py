@@ -6,6 +6,7 @@ for a participant's connection, such as its time limits, from the synchronous se
 
 import os
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from threading import Thread
@@ -32,7 +33,7 @@ _UNUSABLE_SAVEPOINT_CODE: Final = "3B001"
 """Its error for a missing savepoint, which sql/local_transaction.py attributes to the function."""
 
 
-class _BlockingSession(DriverSession):
+class BlockingSession(DriverSession):
     """``adapter`` is the DB-API connection that SQLAlchemy has wrapped around the driver's."""
 
     def __init__(self, adapter: Any, engine: Engine, run_in_loop: RunInLoop) -> None:
@@ -70,14 +71,21 @@ class _BlockingSession(DriverSession):
     def _wait(self, work: Callable[[], Awaitable[Any]]) -> Any:
         return self._run_in_loop(lambda: self._adapter.run_async(lambda _: work()))
 
-    def close(self) -> None:
-        """Shut the socket down, which works even if the loop has stopped."""
+    def close(self, unfinished: Future[None] | None = None) -> None:
+        """Shut the socket down, which works even if the loop has stopped.
+
+        The descriptor stays open until ``unfinished`` has ended, because that work's timeouts still have its number.
+        """
         fileno = self._fileno
         self._fileno = -1
-        if fileno >= 0:
-            with suppress(OSError):
-                shut_down_socket(fileno)
+        if fileno < 0:
+            return
+        with suppress(OSError):
+            shut_down_socket(fileno)
+        if unfinished is None:
             os.close(fileno)
+        else:
+            unfinished.add_done_callback(lambda _: os.close(fileno))
 
 
 class _BlockingCursor:
@@ -91,7 +99,7 @@ class _BlockingCursor:
         return lambda *arguments: self._wait(partial(getattr(self._cursor, name), *arguments))
 
 
-class _AiomysqlSession(_BlockingSession, MariaDbSyncSession):
+class _AiomysqlSession(BlockingSession, MariaDbSyncSession):
     private_names = "_writer"
 
     @classmethod
@@ -122,7 +130,7 @@ class _AsyncmySession(_AiomysqlSession):
     private_names = "_transport"
 
 
-class _PostgreSqlSession(_BlockingSession, PostgreSqlSyncSession):
+class _PostgreSqlSession(BlockingSession, PostgreSqlSyncSession):
     needs_replacement = False
     """Whether the connection has prepared statements that its next request must not use."""
 

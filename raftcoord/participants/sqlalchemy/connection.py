@@ -4,7 +4,7 @@ import logging
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final
 
@@ -187,7 +187,7 @@ class SqlAlchemyConnection(OrmConnection):
         context = copy_context()
         driver_session.set_autocommit(is_on=not driver_session.driver_begins)
         if not self._connection.in_transaction():  # an engine_connect listener may have begun it
-            context.run(self._run, self._connection.begin)
+            context.run(self._begin_block)
         self._connection.may_begin = False
         self._connection.driver_session = driver_session
         if driver_session.sends_commit_alone:
@@ -195,17 +195,27 @@ class SqlAlchemyConnection(OrmConnection):
         replies = context.run(work)  # after an exception, the caller closes the connection
         ((request, reply),) = replies
         try:
-            if is_accepted(reply):
-                context.run(self._run, partial(self._end_committed_block, driver_session))
-            else:
-                context.run(self._run, self._connection.rollback)
-            self._check_in(driver_session)  # in the checkout's context, whose tokens a listener may reset
+            self._end_block(driver_session, context, is_kept=is_accepted(reply))
         except Exception:
             _log.exception(
                 "transaction %s: the request is finished, but ending SQLAlchemy's block failed", request.txid
             )
             self.close()
         return replies
+
+    def _begin_block(self) -> None:
+        if self._connection.dispatch.begin:
+            self._run(self._connection.begin)
+        else:  # nothing is sent, because the drivers begin at the first statement
+            self._connection.begin()
+
+    def _end_block(self, driver_session: DriverSession, context: Context, *, is_kept: bool) -> None:
+        """End SQLAlchemy's transaction in the request's ``context``, and check the connection in."""
+        if is_kept:
+            context.run(self._end_committed_block, driver_session)
+        else:
+            context.run(self._connection.rollback)
+        self._check_in(driver_session)  # in the checkout's context, whose tokens a listener may reset
 
     def _end_committed_block(self, driver_session: DriverSession) -> None:
         """Run the engine's commit listeners, unless they have run, and commit only the statements that they send."""

@@ -447,7 +447,7 @@ def test_cancelled_remote_step_is_undone(tmp_path: Path, ending: str) -> None:
 # -- the loop's task factory
 
 
-@on("sqlite/aiosqlite", "mongodb")
+@on("sqlite/aiosqlite", "postgresql/asyncpg", "mongodb")
 def test_task_factory_needs_no_context_parameter(shop: Any, loop: asyncio.AbstractEventLoop) -> None:
     tenant = ContextVar("tenant", default="")
 

@@ -6,8 +6,10 @@ import threading
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +21,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from raftcoord import AsyncClient, testing
+from raftcoord import AsyncClient, limits, testing
 from raftcoord._internal.env import wall_ms
 from raftcoord.config import Config
 from raftcoord.databases import drivers
@@ -27,8 +29,10 @@ from raftcoord.databases.protocols import Statement
 from raftcoord.databases.session import execute
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Commit, ParticipantFailed, Prepare, Request
+from raftcoord.participants.interface.outages import DatabaseBusy
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sql import connections
+from raftcoord.participants.sql.orm import ServerLoop, server_loop
 from raftcoord.participants.sqlalchemy import SqlAlchemyDatabase
 from raftcoord.participants.sqlalchemy.async_drivers import _UnnamedStatementSession
 from raftcoord.types import TxId, Vote, VoteKind
@@ -36,6 +40,7 @@ from tests.databases.banks import new_database
 from tests.databases.pooler import Pooler
 from tests.databases.proxy import Proxy
 from tests.participants.seat_participant import rows
+from tests.support.calls import count_calls
 from tests.support.until import until
 
 DIALECTS = {"asyncpg": "postgresql", "psycopg": "postgresql", "aiomysql": "mariadb", "asyncmy": "mariadb"}
@@ -43,6 +48,8 @@ on_servers = pytest.mark.parametrize("driver", DIALECTS)
 on_postgresql = pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 on_sqlite = pytest.mark.parametrize("driver", ["aiosqlite"])
 on_all = pytest.mark.parametrize("driver", [*DIALECTS, "aiosqlite"])
+on_asyncpg = pytest.mark.parametrize("driver", ["asyncpg"])
+on_each_path = pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])  # a transaction in the loop, or in a thread
 
 Function = Callable[[AsyncSession], Awaitable[object]]
 
@@ -372,7 +379,7 @@ def test_error_that_is_caught_below_the_session_fails_once(start: Any, url: str,
     assert shop.order(insert) == Vote.yes()
 
 
-@on_sqlite
+@on_each_path
 def test_system_exit_does_not_stop_the_loop(start: Any) -> None:
     async def leave(session: AsyncSession) -> None:
         raise SystemExit
@@ -446,7 +453,7 @@ def test_read_through_a_pooler_survives_a_discarded_statement(postgresql: Any) -
         assert asyncio.run(read(pooler.url("postgres"))) == [(2,)]
 
 
-@on_sqlite
+@on_each_path
 def test_context_variables_end_with_the_request(url: str, driver: str) -> None:
     tenant = ContextVar("tenant", default="")
     seen = []
@@ -490,6 +497,147 @@ def test_close_leaves_no_descriptor(start: Any) -> None:
 
     before = use_and_count()
     until(lambda: use_and_count() <= before, "the sockets to close", 5)
+
+
+# -- a transaction in the loop
+
+
+@on_all
+def test_request_has_three_hand_overs(start: Any) -> None:
+    def count_for_branch(number: int) -> int:
+        txid = TxId.new()
+        shop.function = partial(insert, number=number)
+        with count_calls() as calls:
+            assert shop.send(Prepare(txid, "reserve", wall_ms() + 30_000)) == Vote.yes()
+            assert shop.send(Commit(txid)) is None
+        return calls["raftcoord/_internal/concurrency/loop_call.py:LoopCall.wait"]
+
+    shop = start()
+    assert min(map(count_for_branch, range(4))) == 6  # some branches also connect, or check the server's settings
+
+
+@on_asyncpg
+def test_payload_is_validated_outside_the_loop(url: str, driver: str) -> None:
+    loops = []
+
+    @dataclass
+    class Order:
+        item: str
+
+        def __post_init__(self) -> None:
+            loops.append(asyncio._get_running_loop())
+
+    class Validating(Shop):
+        payload = Order
+
+    txid = TxId.new()
+    with closing(Validating("shop", SqlAlchemyDatabase(make_sessions(url, driver)))) as shop:
+        assert shop.send(Prepare(txid, {"item": "tea"}, wall_ms() + 30_000)) == Vote.yes()
+        assert shop.send(Commit(txid)) is None
+    assert set(loops) == {None}
+
+
+@on_asyncpg
+def test_listeners_of_the_transaction_share_its_context(url: str, driver: str) -> None:
+    tenant = ContextVar("tenant", default="")
+    tokens = []
+    seen = []
+    sessions = make_sessions(url, driver)
+    engine = sessions.kw["bind"].sync_engine
+
+    def end(connection: sa.Connection) -> None:
+        seen.append(tenant.get())
+        tenant.reset(tokens.pop())
+
+    async def refuse(session: AsyncSession) -> None:
+        seen.append(tenant.get())
+        raise VoteNo("sold out")
+
+    with closing(Shop("shop", SqlAlchemyDatabase(sessions))) as shop:
+        sa.event.listen(engine, "begin", lambda _: tokens.append(tenant.set("acme")))
+        sa.event.listen(engine, "commit", end)
+        sa.event.listen(engine, "rollback", end)
+        assert [shop.order(insert), shop.order(refuse)] == [Vote.yes(), Vote.no("sold out")]
+    assert (seen, tokens) == (["acme"] * 3, [])
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "aiomysql"])
+def test_transactions_of_two_clusters_interleave(url: str, driver: str) -> None:
+    barrier = asyncio.Barrier(2)
+
+    class Meeting(Shop):
+        concurrency = 2
+
+        async def function(self, session: AsyncSession) -> None:
+            await barrier.wait()
+
+    def order(cluster: str) -> None:
+        txid = TxId.new()
+        with shop.using(cluster):
+            assert shop.send(Prepare(txid, "reserve", wall_ms() + 10_000)) == Vote.yes()
+            assert list(shop.prepared()) == [txid]
+
+    database = SqlAlchemyDatabase(make_sessions(url, driver))
+    with closing(Meeting("shop", database)) as shop, ThreadPoolExecutor(2) as threads:
+        shop.name_cluster("second", uuid.uuid4().hex[:16])
+        list(threads.map(order, ["second", ""]))
+
+
+WAITING_TRIGGER = (
+    "CREATE TABLE may_continue (id INT); CREATE FUNCTION wait() RETURNS trigger AS $$ BEGIN "
+    "WHILE NOT EXISTS (SELECT FROM may_continue) LOOP PERFORM pg_sleep(0.02); END LOOP; RETURN NULL; END $$ "
+    "LANGUAGE plpgsql; CREATE CONSTRAINT TRIGGER w AFTER INSERT ON orders DEFERRABLE INITIALLY {when} "
+    "FOR EACH ROW EXECUTE FUNCTION wait()"
+)
+FIND_SLEEPERS = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+
+
+@on_asyncpg
+@pytest.mark.parametrize("ending", ["stop", "cancel"])
+@pytest.mark.parametrize("moment", ["function", "commit"])
+def test_request_is_stored_once_if_its_loop_ends(
+    start: Any, url: str, moment: str, ending: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = asyncio.new_event_loop()
+
+    def run_loop() -> threading.Thread:
+        thread = threading.Thread(target=loop.run_forever, daemon=True)
+        thread.start()
+        until(loop.is_running, "the loop")
+        return thread
+
+    def cancel_tasks() -> None:
+        for task in asyncio.all_tasks():
+            task.cancel()
+
+    thread = run_loop()
+    context = copy_context()
+    context.run(server_loop.set, ServerLoop(loop))
+    shop = context.run(start)
+    shop.function = insert
+    run_sql(url, WAITING_TRIGGER.format(when="DEFERRED" if moment == "commit" else "IMMEDIATE"))
+    request = Prepare(TxId.new(), "reserve", wall_ms() + 30_000)
+    with ThreadPoolExecutor(1) as worker:
+        first = worker.submit(shop.run, [request])
+        until(lambda: rows(url, FIND_SLEEPERS), "the trigger")
+        loop.call_soon_threadsafe(loop.stop if ending == "stop" else cancel_tasks)
+        assert first.result(10) == []
+        if ending == "stop":
+            thread.join()
+            thread = run_loop()
+        with monkeypatch.context() as patch:
+            patch.setattr(limits, "LOCK_REFUSAL_MS", 30_000)  # no time is left for a retry
+            ((_, reply),) = until(lambda: worker.submit(shop.run, []).result(), "the reply")
+        if moment == "commit":  # the server may still commit, and no abort follows a no vote
+            assert isinstance(reply, DatabaseBusy)
+        run_sql(url, "INSERT INTO may_continue VALUES (1)")
+        assert worker.submit(shop.send, request).result().kind is VoteKind.YES
+    assert (stored(url), list(shop.prepared())) == ([1], [request.txid])
+    shop.close()
+    until(lambda: not asyncio.all_tasks(loop), "the end of the participant's tasks")
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
 
 
 # -- the server's loop
