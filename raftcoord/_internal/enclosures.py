@@ -6,7 +6,7 @@ the enclosures that are open at its start, and is free of them once they have cl
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar, Token
+from contextvars import Context, ContextVar, Token
 from dataclasses import dataclass
 from typing import Final, Protocol
 from weakref import ref
@@ -53,6 +53,12 @@ _function: Final[ContextVar[Enclosure | None]] = ContextVar("raftcoord_function"
 def is_in_participant() -> bool:
     """Return whether the caller runs inside a participant's function."""
     return (function := _function.get()) is not None and function.is_open
+
+
+def enclose_like(caller: Context) -> None:
+    """Give the current context the enclosures of ``caller``, for which it runs a participant's function."""
+    _enclosures.set(caller.get(_enclosures, ()))
+    _function.set(caller.get(_function))
 
 
 def _list_enclosures() -> list[Enclosure]:

@@ -21,12 +21,13 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from raftcoord import AsyncClient, limits, testing
+from raftcoord import AsyncClient, limits, separately, testing
 from raftcoord._internal.env import wall_ms
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.protocols import Statement
 from raftcoord.databases.session import execute
+from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Commit, ParticipantFailed, Prepare, Request
 from raftcoord.participants.interface.outages import DatabaseBusy
@@ -741,6 +742,18 @@ def test_first_query_waits_while_the_participant_initializes_the_engine(
         assert schema
 
     asyncio.run(lifespan())
+
+
+@on_each_path
+def test_submit_inside_a_function_is_refused(start: Any, cluster_config: Config) -> None:
+    async def submit(session: AsyncSession) -> None:
+        async with AsyncClient.from_config(cluster_config) as client:
+            with pytest.raises(LocalProtocolError, match=r"cannot start inside reserve\(\) of participant shop"):
+                await client.submit({"other": None})
+            with separately():
+                assert not await client.submit({"other": None}, timeout=0.2)
+
+    assert start().order(submit) == Vote.yes()
 
 
 @on_sqlite
