@@ -47,8 +47,8 @@ _SET_READ_COMMITTED: Final = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMI
 _DISCONNECT_CODES: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1927, 3169, 4031)
 """The server closed the connection: too many connections, shutdown, aborted, packet errors, killed, timed out."""
 _LOCK_WAIT_TIMEOUT: Final = 1205
-_ROLLBACK_CODES: Final = (1020, _LOCK_WAIT_TIMEOUT, 1206, 1213)
-"""The errors that can roll a whole transaction back: a changed record, lock timeout, full lock table, deadlock."""
+_ROLLBACK_CODES: Final = (1020, _LOCK_WAIT_TIMEOUT, 1206, 1213, 1927)
+"""The errors that can end a transaction: changed record, lock timeout, full lock table, deadlock, killed session."""
 WRITES: Final = ("INSERT ", "UPDATE ")
 COMBINABLE: Final = (*WRITES, "SELECT ", "SET ", "IF ", "SAVEPOINT ", "RELEASE ")
 """The kinds of raftcoord's own statements that can be part of a compound statement.
