@@ -27,7 +27,7 @@ KNOWN_WRONG = {
 """The chained transaction looks like the branch's own, so B is committed without A and without the branch's row."""
 
 URL_COLUMNS = ["sqlite/sqlite3/url", "postgresql/psycopg/url", "mariadb/pymysql/url", "mysql/pymysql/url"]
-DEFAULT_COLUMNS = [name.replace("url", source) for name in URL_COLUMNS for source in ("url", "sqlalchemy", "django")]
+DEFAULT_COLUMNS = [*URL_COLUMNS, "postgresql/psycopg/sqlalchemy", "mariadb/pymysql/django"]
 ALL_COLUMNS = [
     name
     for name, row in ROWS.items()

@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from logging.handlers import BufferingHandler
 from math import inf
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -312,6 +313,8 @@ def run_column(name: str, url: str, cases: list[str], queue: str) -> dict[str, d
         cases: Keys of CASES.
         queue: "" for lone requests, "queued" for queues, or "shared" for queues with ``share_transactions``.
     """
+    no_backoff = SimpleNamespace(sleep=lambda seconds: None)  # with Django, each failure is retried three times
+    pytest.MonkeyPatch().setattr("raftcoord.participants.sql.connections.time", no_backoff)
     row = ROWS[name]
     chosen = [way for way in ways.WAYS if row.database in way.databases and row.driver.name not in way.lacking_drivers]
     table = {}
