@@ -155,8 +155,8 @@ def test_confirm_gets_the_key_that_do_got_in_a_second_cluster(tmp_path: Path) ->
 
 def test_commit_without_confirm_has_no_extra_statement(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     runs: list[object] = []
-    run = DriverSession.run
-    monkeypatch.setattr(DriverSession, "run", lambda *given: runs.append(given) or run(*given))
+    run = DriverSession._execute_all
+    monkeypatch.setattr(DriverSession, "_execute_all", lambda *given: runs.append(given) or run(*given))
     counts = []
     with closing(Charge(tmp_path)) as card:
         for commit in (DatabaseBacked.commit, Charge.commit):

@@ -96,7 +96,7 @@ _STORED_PAYLOADS_HINT: Final = "`raftcoord participant prepared {branch}=URL` re
 _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
     (WorkKind.BRANCHES, True): (
         "The participant keeps trying.",
-        f"Correct the cause, and the next retry finishes the branch. {FAILING_OUTCOME_ADVICE}. "
+        f"Correct the cause, so that a retry can finish the branch. {FAILING_OUTCOME_ADVICE}. "
         f"{_PAYLOADS_HINT}. For details:",
         "raftcoord txn why {txid}",
     ),

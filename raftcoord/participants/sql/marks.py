@@ -57,12 +57,12 @@ def make_refusal(function: str) -> Vote:
 def describe_refusal(function: str) -> str:
     return (
         f"{function} has committed by itself, and then failed. The transaction is refused, but the writes before that "
-        f"commit are stored, and nothing undoes them. Check this transaction's data; see {_SECTION}"
+        f"commit are stored, and nothing undoes them. To repair the data, follow {_SECTION}"
     )
 
 
 def make_hold_error(function: str, participant: str, txid: TxId) -> ParticipantFailed:
     return ParticipantFailed(
-        f"{function} has committed by itself and has not finished, so it is not called again. Once no instance runs "
-        f"it, repair the data, and run `{release_command(participant, txid)}`; see {_SECTION}"
+        f"{function} has committed by itself and has not finished, so it is not called again. Follow {_SECTION} to "
+        f"repair the data, and then run `{release_command(participant, txid)}`"
     )

@@ -503,7 +503,7 @@ def test_overdue_branch_is_resolved(bank: SqliteParticipant, state: State, verdi
         node.outcome = lambda method, txid: state
         async with serving(bank, node):
             t = TxId.new()
-            assert await node.prepare(t, ADD, 20) == YES
+            assert await node.prepare(t, ADD, 200) == YES
             await async_until(lambda: bank.finished(t) is verdict)
             assert node.asked == [("resolve", t)]
             await async_until(lambda: node.undone == [t] * (state is State.ABORTED))
