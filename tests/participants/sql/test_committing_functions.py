@@ -218,3 +218,40 @@ def test_cancel_does_not_wait_for_the_marked_row_of_another_branch(database: Dat
         other.prepare(earlier, 1)
         assert shop.prepare(TxId.new(), 1) == Vote.yes()
     assert len(calls) == 1
+
+
+@pytest.mark.parametrize("rows", [0, 2])
+def test_function_reads_the_row_count_of_a_procedure_that_commits(database: Database, rows: int) -> None:
+    update = f"UPDATE locks SET changes = changes + 1 WHERE id < {rows}"
+    run(database.observer, f"CREATE PROCEDURE take() BEGIN START TRANSACTION; {update}; COMMIT; END")
+
+    def reserve(connection: Any) -> dict[str, int]:
+        run(connection, "CALL take()")
+        [(count,)] = run(connection, "SELECT ROW_COUNT()")
+        return {"count": count}
+
+    with create(database, reserve=reserve) as shop:
+        assert shop.prepare(TxId.new(), 1) == Vote.yes({"count": rows})
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        ["COMMIT", "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "START TRANSACTION", WRITE, "COMMIT"],
+        ["LOCK TABLES effects WRITE", WRITE, "commit()", "UNLOCK TABLES"],
+        ["SET sql_mode = 'EMPTY_STRING_IS_NULL'", WRITE],
+    ],
+    ids=["level of one transaction", "commit under a table lock", "empty strings are NULL"],
+)
+def test_idiom_of_plain_code_finishes_its_branch(database: Database, script: list[str]) -> None:
+    def confirm(connection: Any) -> None:
+        for step in script:
+            if step == "commit()":
+                connection.commit()
+            else:
+                run(connection, step)
+
+    with create(database, confirm=confirm) as shop:
+        shop.prepare(txid := TxId.new(), 1)
+        shop.commit(txid)
+    assert count_sales(database) == 1

@@ -273,18 +273,29 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
 
     def _has_lost_transaction(self) -> bool:
         """After the transaction's end, look up whether that was a rollback. A commit must not stop the function."""
-        if self._is_row_stored is None and (self._has_met_rollback or not self._reports_transaction()):
+        is_open = self._reports_transaction()
+        if self._is_row_stored is None and (self._has_met_rollback or not is_open):
             self._is_row_stored = True  # the lookup passes here too
-            with contextlib.suppress(SqlError, ConnectionLost):  # as after LOCK TABLES, which has committed the row
-                self._is_row_stored = self._find_own_row()
+            # The function may read ROW_COUNT() next. A ROLLBACK has changed no row, and ours restores its count of 0.
+            if self._has_met_rollback or not getattr(self.connection, "affected_rows", int)():
+                self._is_row_stored = self._may_have_committed()
+                with contextlib.suppress(SqlError, ConnectionLost):
+                    if self._is_row_stored and not is_open:
+                        execute(self, "ROLLBACK")  # this also ends the lookup's transaction
         return self._is_row_stored is False
+
+    def _may_have_committed(self) -> bool:
+        try:
+            return self._find_own_row()
+        except SqlError, ConnectionLost:  # as after LOCK TABLES, which has committed the row
+            return True
 
     def _refuse(self, method: str) -> None:
         """A function that has committed its row has its own transactions. A refusal would leave its work incomplete."""
         if self.on_error is None:
             return
         with contextlib.suppress(SqlError, ConnectionLost):
-            if not self._release_savepoint() and self._find_own_row():
+            if not self._release_savepoint() and self._may_have_committed():
                 return
         super()._refuse(method)
 
