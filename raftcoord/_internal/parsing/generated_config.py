@@ -28,7 +28,7 @@ def parse_data_dir(text: str) -> Path | None:
 
 def with_data_dir(text: str, directory: str, comment: str = "") -> str:
     """Replace ``data_dir`` in ``text``. If a ``comment`` is added, the file no longer counts as generated."""
-    value = "'" + strict_yaml.escape(directory).replace("'", "''") + "'" + (f"  # {comment}" if comment else "")
+    value = strict_yaml.quote(strict_yaml.escape(directory)) + (f"  # {comment}" if comment else "")
     return _HEADER_PATTERN.sub(lambda found: found[1] + value, text, 1)
 
 

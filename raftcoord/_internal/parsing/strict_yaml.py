@@ -105,6 +105,10 @@ def escape(text: str) -> str:
     return text.replace("${", "$${")
 
 
+def quote(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
 def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[str, str] | None = None) -> Value:
     """Parse the single document in ``text``. Raises ConfigError.
 
