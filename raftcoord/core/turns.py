@@ -30,10 +30,7 @@ class Turns[T]:
         self._by_client: OrderedDict[Hashable, deque[T]] = OrderedDict()
         """The other items of each client that has any. The first client is next."""
         self.count = 0
-        """The number of items. Reading it is cheaper than ``len``."""
-
-    def __len__(self) -> int:
-        return self.count
+        """The number of items."""
 
     def __iter__(self) -> Iterator[T]:
         """Iterate over the items in the order in which ``pop`` would return them."""

@@ -42,11 +42,6 @@ class Gid(NamedTuple):
         return f"{PREFIX}{self.cluster}.{self.txid.hex()}"
 
     @property
-    def bqual(self) -> str:
-        """The XA branch qualifier."""
-        return self.branch
-
-    @property
     def xid(self) -> str:
         """The gtrid and bqual, quoted for use in XA statements."""
         return f"'{self.gtrid}','{self.branch}'"

@@ -18,7 +18,7 @@ def test_gid_round_trips() -> None:
     assert str(made) == f"rc1.{CLUSTER}.{TXID}.ledger"
     assert made.xid == f"'rc1.{CLUSTER}.{TXID}','ledger'"
     assert gid.parse(str(made)) == made
-    row = (1, len(made.gtrid), len(made.bqual), made.gtrid + made.bqual)
+    row = (1, len(made.gtrid), len(made.branch), made.gtrid + made.branch)
     assert gid.parse_xa(*row) == made
     assert gid.parse_xa(*row[:3], row[3].encode()) == made
 
@@ -27,7 +27,7 @@ def test_gid_length_limit_fits_every_database() -> None:
     made = gid.make(CLUSTER, TXID, "b" * limits.NAME_LENGTH_MAX)
     assert len(str(made)) <= POSTGRESQL_BYTES_MAX
     assert len(made.gtrid) <= XA_PART_BYTES_MAX
-    assert len(made.bqual) <= XA_PART_BYTES_MAX
+    assert len(made.branch) <= XA_PART_BYTES_MAX
     with pytest.raises(LocalProtocolError, match="is not a name"):
         gid.make(CLUSTER, TXID, "b" * (limits.NAME_LENGTH_MAX + 1))
 
@@ -84,6 +84,6 @@ def test_parse_xa_never_raises(format_id: object, gtrid: object, bqual: object, 
 
 def test_parse_xa_ignores_foreign_xids() -> None:
     made = gid.make(CLUSTER, TXID, "ledger")
-    joined = made.gtrid + made.bqual
-    assert gid.parse_xa(2, len(made.gtrid), len(made.bqual), joined) is None
-    assert gid.parse_xa(1, len(made.gtrid) + 1, len(made.bqual) - 1, joined) is None
+    joined = made.gtrid + made.branch
+    assert gid.parse_xa(2, len(made.gtrid), len(made.branch), joined) is None
+    assert gid.parse_xa(1, len(made.gtrid) + 1, len(made.branch) - 1, joined) is None

@@ -44,11 +44,6 @@ class HistoryReport:
     operations: int
     transactions: int
 
-    @property
-    def is_valid(self) -> bool:
-        """Whether the history is consistent with a write-once ledger."""
-        return not self.violations
-
 
 def verify_history(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> HistoryReport:
     """Check a client history, and return a report of the violations found.

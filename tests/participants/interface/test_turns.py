@@ -283,4 +283,4 @@ def test_iteration_has_the_order_of_pop() -> None:
     for number in range(100):
         turns.add(rng.randrange(5), number, is_urgent=rng.random() < 0.3)
     assert list(turns) == [turns.pop() for _ in range(100)]
-    assert not turns
+    assert turns.count == 0

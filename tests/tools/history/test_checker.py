@@ -52,7 +52,7 @@ def judged(*operations: RecordedCall, unseen_resolves: bool = False, horizon_ms:
 
 def violation(*operations: RecordedCall, unseen_resolves: bool = False, horizon_ms: int = 0) -> HistoryViolation:
     found = judged(*operations, unseen_resolves=unseen_resolves, horizon_ms=horizon_ms)
-    assert not found.is_valid
+    assert found.violations
     (only,) = found.violations
     assert set(only.operations) <= set(operations)
     assert only.txid in (TXID, OTHER)
@@ -78,7 +78,7 @@ def test_outcome_at_two_log_positions_is_detected(entry: tuple[int, int]) -> Non
 
 
 def test_outcome_without_log_position_is_valid() -> None:
-    assert judged(submitted(2, ABORTED), asked(2, 3, ABORTED, 1, 5), asked(2, 3, ABORTED, 1, 5)).is_valid
+    assert not judged(submitted(2, ABORTED), asked(2, 3, ABORTED, 1, 5), asked(2, 3, ABORTED, 1, 5)).violations
 
 
 def test_undecided_after_outcome_is_valid_only_if_concurrent() -> None:
@@ -89,7 +89,7 @@ def test_undecided_after_outcome_is_valid_only_if_concurrent() -> None:
     assert (
         "client 7's status (2.5 to 3) returned UNDECIDED, but was called after client 0's submit (1 to 2)" in found.what
     )
-    assert judged(submitted(2, COMMITTED), asked(2, 3, UNDECIDED)).is_valid
+    assert not judged(submitted(2, COMMITTED), asked(2, 3, UNDECIDED)).violations
 
 
 def test_undecided_after_forgotten_is_detected() -> None:
@@ -99,7 +99,9 @@ def test_undecided_after_forgotten_is_detected() -> None:
 
 
 def test_earlier_outcome_may_be_reported_after_forgotten() -> None:
-    assert judged(submitted(1, COMMITTED), asked(2, 3, FORGOTTEN), asked(4, 5, COMMITTED), horizon_ms=2000).is_valid
+    assert not judged(
+        submitted(1, COMMITTED), asked(2, 3, FORGOTTEN), asked(4, 5, COMMITTED), horizon_ms=2000
+    ).violations
 
 
 def test_decision_after_forgotten_is_detected() -> None:
@@ -111,7 +113,7 @@ def test_forgotten_above_horizon_is_detected() -> None:
     young = asked(2, 3, FORGOTTEN)
     assert violation(young, horizon_ms=1000).kind == "forgotten too early"
     assert "no horizon was ever set" in violation(young).what
-    assert judged(young, horizon_ms=1001).is_valid
+    assert not judged(young, horizon_ms=1001).violations
 
 
 @pytest.mark.parametrize(
@@ -136,7 +138,7 @@ def test_commit_without_writer_is_detected() -> None:
 def test_unrequested_abort_is_valid_only_with_unseen_resolves_option() -> None:
     commit = decide(Verdict.COMMIT, 0)
     assert violation(asked(2, 3, ABORTED), commit).kind == "outcome without a writer"
-    assert judged(asked(2, 3, ABORTED), commit, unseen_resolves=True).is_valid
+    assert not judged(asked(2, 3, ABORTED), commit, unseen_resolves=True).violations
 
 
 def test_verify_history_requires_horizon_and_unseen_resolves_arguments() -> None:
@@ -157,7 +159,7 @@ def test_verify_history_requires_horizon_and_unseen_resolves_arguments() -> None
     ids=str,
 )
 def test_open_call_can_take_effect_late(writer: RecordedCall, state: State) -> None:
-    assert judged(writer, asked(1e9, 1e9 + 1, state)).is_valid
+    assert not judged(writer, asked(1e9, 1e9 + 1, state)).violations
     assert violation(writer, asked(-2, -1, state)).kind == "outcome without a writer"
 
 
@@ -165,12 +167,12 @@ def test_open_call_can_take_effect_late(writer: RecordedCall, state: State) -> N
 def test_rejected_call_has_no_effect(state: State) -> None:
     refusal = refused(opened(CallKind.SUBMIT, 0), 1)
     assert violation(refusal, asked(2, 3, state)).kind == "outcome without a writer"
-    assert judged(refusal, asked(2, 3, UNDECIDED)).is_valid
+    assert not judged(refusal, asked(2, 3, UNDECIDED)).violations
 
 
 def test_losing_decide_returns_recorded_outcome() -> None:
     resolve = told(opened(CallKind.RESOLVE, 0), 1, ABORTED, 1, 5)
-    assert judged(resolve, told(decide(Verdict.COMMIT, 2), 3, ABORTED, 1, 5)).is_valid
+    assert not judged(resolve, told(decide(Verdict.COMMIT, 2), 3, ABORTED, 1, 5)).violations
     assert violation(resolve, told(decide(Verdict.COMMIT, 2), 3, COMMITTED, 1, 6)).kind == "two outcomes"
 
 
@@ -181,19 +183,19 @@ def test_undecided_at_or_after_decision_index_is_detected() -> None:
     for index in (5, 6):
         found = violation(submitted(9, COMMITTED, 1, 5), asked(0, 9, UNDECIDED, 1, index))
         assert found.kind == "undecided at a later entry"
-    assert judged(submitted(9, COMMITTED, 1, 5), asked(0, 9, UNDECIDED, 1, 4)).is_valid
+    assert not judged(submitted(9, COMMITTED, 1, 5), asked(0, 9, UNDECIDED, 1, 4)).violations
 
 
 def test_forgotten_before_decision_index_is_detected() -> None:
     found = violation(submitted(9, COMMITTED, 1, 5), asked(0, 9, FORGOTTEN, 1, 4), horizon_ms=2000)
     assert found.kind == "forgotten at an earlier entry"
-    assert judged(submitted(9, COMMITTED, 1, 5), asked(0, 9, FORGOTTEN, 1, 5), horizon_ms=2000).is_valid
+    assert not judged(submitted(9, COMMITTED, 1, 5), asked(0, 9, FORGOTTEN, 1, 5), horizon_ms=2000).violations
 
 
 def test_undecided_after_forgotten_index_is_detected() -> None:
     found = violation(asked(0, 9, UNDECIDED, 1, 5), asked(0, 9, FORGOTTEN, 1, 5), horizon_ms=2000)
     assert found.kind == "forgotten before undecided"
-    assert judged(asked(0, 9, UNDECIDED, 1, 5), asked(0, 9, FORGOTTEN, 1, 6), horizon_ms=2000).is_valid
+    assert not judged(asked(0, 9, UNDECIDED, 1, 5), asked(0, 9, FORGOTTEN, 1, 6), horizon_ms=2000).violations
 
 
 # -- one log ------------------------------------------------------------------------------------------------------
@@ -203,7 +205,7 @@ def test_two_terms_at_one_index_are_detected() -> None:
     found = violation(submitted(2, COMMITTED, 1, 5), submitted(2, COMMITTED, 2, 5, txid=OTHER))
     assert found.kind == "two terms"
     assert str(TXID) in found.what
-    assert judged(submitted(2, COMMITTED, 1, 5), submitted(2, COMMITTED, 1, 5, txid=OTHER)).is_valid, "one batch"
+    assert not judged(submitted(2, COMMITTED, 1, 5), submitted(2, COMMITTED, 1, 5, txid=OTHER)).violations, "one batch"
 
 
 def test_decreasing_terms_are_detected() -> None:
@@ -218,7 +220,7 @@ def test_undecided_at_stale_index_is_detected() -> None:
         f"index 5 was committed when client 0's submit (1 to 2) of transaction {TXID} had returned COMMITTED at "
         "term 1 index 5; but client 7's status (3 to 4), called after that, returned UNDECIDED at term 1 index 4"
     )
-    assert judged(submitted(2, COMMITTED, 1, 5), asked(2, 4, UNDECIDED, 1, 4, txid=OTHER)).is_valid
+    assert not judged(submitted(2, COMMITTED, 1, 5), asked(2, 4, UNDECIDED, 1, 4, txid=OTHER)).violations
 
 
 def test_decision_at_stale_index_is_detected() -> None:
@@ -230,7 +232,7 @@ def test_decision_at_stale_index_is_detected() -> None:
         "client 7's status (4 to 5) returned COMMITTED at term 1 index 4, and the first call that can have written "
         "that came later: client 0's submit (3)"
     )
-    assert judged(shown, early, late, told_late).is_valid
+    assert not judged(shown, early, late, told_late).violations
 
 
 # -- no verdict is never a good one -------------------------------------------------------------------------------
@@ -294,7 +296,7 @@ def calls_of(count: int) -> int:
 
     sys.setprofile(count_call)
     try:
-        assert judged(*history).is_valid
+        assert not judged(*history).violations
     finally:
         sys.setprofile(None)
     return calls

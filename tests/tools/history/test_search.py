@@ -78,8 +78,12 @@ def _made_first() -> None:
     pool()
 
 
+def is_valid(history: History) -> bool:
+    return not judged(history).violations
+
+
 def disagreements() -> Iterator[History]:
-    return (history for history, valid in pool() if judged(history).is_valid is not valid)
+    return (history for history, valid in pool() if is_valid(history) is not valid)
 
 
 @settings(deadline=None, max_examples=300)
@@ -94,7 +98,7 @@ def test_correct_history_is_accepted(seed: int) -> None:
 @given(SEEDS)
 def test_checker_matches_search_on_corrupted_histories(seed: int) -> None:
     history = made(seed, false=True)
-    assert judged(history).is_valid is Search(*history).finds_an_order(), shown(history)
+    assert is_valid(history) is Search(*history).finds_an_order(), shown(history)
 
 
 def test_checker_matches_search_on_fixed_histories() -> None:
@@ -106,7 +110,7 @@ def test_recording_order_does_not_matter() -> None:
     rng = random.Random(1)
     for history, valid in pool()[:500]:
         rng.shuffle(history.operations)
-        assert judged(history).is_valid is valid
+        assert is_valid(history) is valid
 
 
 def test_sample_histories_cover_every_rule() -> None:

@@ -98,15 +98,15 @@ def test_responses_convert_to_checker_operations() -> None:
     first = recorded[0]
     assert (first.txid, first.called, first.returned, first.state) == (a, 0.5, 1.0, State.COMMITTED)
     assert (first.term, first.index) == (1, 7)
-    assert verify_history(recorded, unseen_resolves=False, horizon_ms=0).is_valid
+    assert not verify_history(recorded, unseen_resolves=False, horizon_ms=0).violations
 
 
 def test_submit_without_response_may_have_committed() -> None:
     txid = TxId.new()
     (resolved,) = to_recorded_calls((), [make_response(txid, 1.0)._replace(op="resolve")])
-    assert not verify_history([resolved], unseen_resolves=True, horizon_ms=0).is_valid
+    assert verify_history([resolved], unseen_resolves=True, horizon_ms=0).violations
     recorded = to_recorded_calls((txid,), [make_response(txid, 1.0)._replace(op="resolve")])
-    assert verify_history(recorded, unseen_resolves=True, horizon_ms=0).is_valid
+    assert not verify_history(recorded, unseen_resolves=True, horizon_ms=0).violations
 
 
 def test_history_is_written_as_json_lines(tmp_path: Path) -> None:
