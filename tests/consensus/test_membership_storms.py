@@ -220,7 +220,7 @@ PLANTS = {
 @pytest.mark.parametrize("plant", PLANTS)
 def test_random_runs_detect_membership_bug(plant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, what = PLANTS[plant]
-    monkeypatch.setattr(Raft, name, property(what))
+    monkeypatch.setattr(Raft, name, property(what, lambda raft, value: None), raising=False)  # it is an attribute
 
     def storms() -> None:
         for seed in range(120):

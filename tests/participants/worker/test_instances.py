@@ -16,6 +16,7 @@ from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Commit
 from raftcoord.participants.interface.votes import VoteNo
 from raftcoord.participants.serve import serve_in_thread
+from raftcoord.participants.sql.requests import run_queue
 from tests.participants.worker.bounds import set_worker_bounds
 from tests.support.until import until
 
@@ -193,8 +194,9 @@ def test_repeated_outcome_waits_only_once_for_a_lock(tmp_path: Path, monkeypatch
         txid, tries = TxId.new(), []
         stock.prepare(txid, "tea")
         stock._start_threads(lambda: None)
-        serve = stock._serve_in_transaction
-        monkeypatch.setattr(stock, "_serve_in_transaction", lambda *given: tries.append(given) or serve(*given))
+        monkeypatch.setattr(
+            "raftcoord.participants.database.run_queue", lambda *given: tries.append(given) or run_queue(*given)
+        )
         hanging.execute("BEGIN IMMEDIATE")
         for expected in (4, 5):
             [(_, reply)] = stock.run([Commit(txid)])

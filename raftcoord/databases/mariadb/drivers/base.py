@@ -142,6 +142,8 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
     """Whether that row has survived the end of the function's transaction, or None before such an end."""
     _has_met_rollback = False
     """Whether one of that function's errors has probably ended its transaction. An error has no server status."""
+    _has_refused = False
+    """Whether one of its commits or rollbacks was refused. The check for that has released its savepoint."""
     _plain_functions: frozenset[str] = frozenset()
     """The functions that have kept their transaction in their last probed call."""
     _is_galera = False
@@ -263,7 +265,7 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
     def begin_function(self, on_error: Callable[[Exception], None], own_row: str) -> None:
         self._own_row = own_row
         self._is_row_stored = None
-        self._has_met_rollback = False
+        self._has_met_rollback = self._has_refused = False
         super().begin_function(on_error, own_row)
 
     def record_error(self, error: Exception) -> None:
@@ -295,8 +297,9 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         if self.on_error is None:
             return
         with contextlib.suppress(SqlError, ConnectionLost):
-            if not self._release_savepoint() and self._may_have_committed():
+            if not self._has_refused and not self._release_savepoint() and self._may_have_committed():
                 return
+        self._has_refused = True
         super()._refuse(method)
 
     def has_function_ended_transaction(self, function: str) -> bool:
