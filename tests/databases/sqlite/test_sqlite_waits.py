@@ -3,12 +3,15 @@
 import asyncio
 import sqlite3
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 from raftcoord import AsyncClient, Client, Unavailable
 from raftcoord.config import Config
+from raftcoord.databases.sqlite.drivers import SqliteSession
 from tests.databases.banks import SqliteBank
 
 
@@ -56,3 +59,17 @@ def test_locked_file_raises_unavailable(client: Client, other: SqliteBank, lock:
             client.run(work, attempts=3)
         assert len(calls) == 3
         holder.execute("ROLLBACK")
+
+
+def test_check_for_a_closed_connection_does_not_wait_for_a_statement() -> None:
+    """It would wait with the GIL, and so stop the process if the statement calls Python, as an authorizer does."""
+    long_query = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5e7) SELECT max(i) FROM n"
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as connection, ThreadPoolExecutor(1) as pool:
+        session = SqliteSession(connection)
+        running = pool.submit(connection.execute, long_query)
+        time.sleep(0.1)
+        assert not session.is_closed()
+        while not running.done():
+            connection.interrupt()
+        assert isinstance(running.exception(), sqlite3.OperationalError)
+    assert session.is_closed()
