@@ -85,10 +85,11 @@ class Row(NamedTuple):
             return f"the package opentelemetry-instrumentation-{tracer}, which is not installed"
         return ""
 
-    def run(self, url: str, seed: int, count: int) -> bool:
+    def run(self, url: str, seed: int, count: int, pooled_url: str | None = None) -> bool:
         """Judge programs on the empty database at ``url``, print the results, and return whether they kept the rules.
 
-        Each row has its own process, because Django's settings, tracing and the choice of a driver are global.
+        Each row has its own process, because Django's settings, tracing and the choice of a driver are global. Only
+        the participants use ``pooled_url``, because the judge's own connections need a session.
         """
         environment = program_environment()
         if self.driver.module == "psycopg":
@@ -99,6 +100,7 @@ class Row(NamedTuple):
             "tests.judges.participants.generated.one_row",
             self.name,
             url,
+            pooled_url or url,
             str(seed),
             str(count),
         ]

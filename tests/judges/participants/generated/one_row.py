@@ -61,10 +61,11 @@ def trace(driver: Driver, url: str) -> None:
     assert spans, f"{driver.name} is not traced"
 
 
-def open_database(row: Row, url: str) -> Database:
+def open_database(row: Row, direct_url: str, url: str) -> Database:
     """Create the tables. The observer and the rival connect first, and so use the default driver without tracing."""
     is_orm = row.source not in (Source.URL, Source.CONNECT_WITH)
-    database = OrmDatabase(row.database, url) if is_orm else Database(row.database, url)
+    database = (OrmDatabase if is_orm else Database)(row.database, direct_url)
+    database.target = url
     if row.is_traced:
         trace(row.driver, url)
     if isinstance(database, OrmDatabase):
@@ -98,12 +99,12 @@ def check_driver(row: Row, database: Database) -> None:
     assert (loops != [None]) == (row.source is Source.ASYNC), loops
 
 
-def main(row: Row, url: str, seed: int, count: int) -> None:
+def main(row: Row, direct_url: str, url: str, seed: int, count: int) -> None:
     logging.disable()  # the programs fail on purpose
     warnings.filterwarnings("ignore", "Previous unbuffered result")
     sys.unraisablehook = lambda _: None  # PyMySQL tries to finish an unread result on a closed connection
     broken = Counter[str]()
-    with closing(open_database(row, url)) as database:
+    with closing(open_database(row, direct_url, url)) as database:
         setups = [each for each in SETUPS if not (each.shares and isinstance(database, OrmDatabase))]
         for program in map(generate, range(seed, seed + count)):
             setup = setups[program.seed % len(setups)]
@@ -125,4 +126,4 @@ def main(row: Row, url: str, seed: int, count: int) -> None:
 
 
 if __name__ == "__main__":
-    main(ROWS[sys.argv[1]], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
+    main(ROWS[sys.argv[1]], sys.argv[2], sys.argv[3], int(sys.argv[4]), int(sys.argv[5]))

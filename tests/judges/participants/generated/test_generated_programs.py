@@ -2,16 +2,20 @@
 
 import logging
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
+from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import new_database
+from tests.databases.pooler import Pooler
 from tests.judges.participants.generated.actions import Database
 from tests.judges.participants.generated.drivers import ROWS
 from tests.judges.participants.generated.judge import LISTED_DIFFERENCE, SETUPS, Setup, judge
 from tests.judges.participants.generated.programs import generate
+from tests.judges.participants.replicated.topologies import Galera
+from tests.support.until import until
 
 PROGRAMS_PER_SETUP = 12
 DEFAULT_ROWS = (
@@ -60,3 +64,20 @@ def test_rules_hold_with_every_driver(name: str, request: pytest.FixtureRequest,
     else:
         url = request.getfixturevalue(row.database).create_database(new_database())
     assert row.run(url, seed=0, count=PROGRAMS_PER_ROW)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["postgresql/psycopg/url", "postgresql/psycopg2/sqlalchemy"])
+def test_rules_hold_behind_pgbouncer(name: str, postgresql: DatabaseServer) -> None:
+    database = new_database()
+    url = postgresql.create_database(database)
+    with closing(Pooler(postgresql)) as pooler:
+        until(pooler.is_ready, "a connection through PgBouncer")
+        assert ROWS[name].run(url, seed=0, count=PROGRAMS_PER_ROW, pooled_url=pooler.url(database))
+
+
+@pytest.mark.nightly
+def test_rules_hold_on_galera() -> None:
+    with ExitStack() as stack:
+        url = Galera(stack).nodes[0].create_database(new_database())
+        assert ROWS["mariadb/pymysql/url"].run(url, seed=0, count=PROGRAMS_PER_ROW)
