@@ -17,14 +17,9 @@ from tests.judges.participants.generated.drivers import ROWS, Source
 from tests.judges.participants.replicated.topologies import Galera
 from tests.participants.sql.endings.column import CASES, run_column
 from tests.participants.sql.endings.judge import WRONG
-from tests.participants.sql.endings.ways import CHAINED_ROLLBACK
+from tests.participants.sql.endings.ways import CHAINED_ROLLBACK, ROLLBACKS_BEFORE_COMMIT
 from tests.support.new_process import NewProcess
 from tests.support.until import until
-
-KNOWN_WRONG = {
-    (CHAINED_ROLLBACK.name, case) for case in ("reserve", "confirm", "confirm fails", "cancel", "cancel fails")
-}
-"""The chained transaction looks like the branch's own, so B is committed without A and without the branch's row."""
 
 URL_COLUMNS = ["sqlite/sqlite3/url", "postgresql/psycopg/url", "mariadb/pymysql/url", "mysql/pymysql/url"]
 DEFAULT_COLUMNS = [*URL_COLUMNS, "postgresql/psycopg/sqlalchemy", "mariadb/pymysql/django"]
@@ -40,6 +35,15 @@ LEGEND = "= exact; - refused or waiting, with nothing stored; p as in plain code
 
 type Table = dict[str, dict[str, str]]
 type Check = Callable[..., None]
+
+
+def list_known_wrong(driver: str) -> set[tuple[str, str]]:
+    """Return the cells in which the rollback is invisible, so that B is committed without A and the branch's row.
+
+    A chained transaction looks like the branch's own, and mysqlclient hides the server's status.
+    """
+    ways = [CHAINED_ROLLBACK, *(ROLLBACKS_BEFORE_COMMIT if driver == "mysqlclient" else [])]
+    return {(way.name, case) for way in ways for case in CASES if case != "reserve fails"}
 
 
 def format_table(table: Table) -> str:
@@ -66,9 +70,9 @@ def check_column(request: pytest.FixtureRequest, in_new_process: NewProcess, tmp
         wrong = {(way, case) for way in table for case in cases if table[way][case].startswith(WRONG)}
         summary = f"{request.node.name}: {len(wrong)} of {len(table) * len(cases)} cells are wrong"
         print(f"\n{summary}\n{format_table(table)}\n{LEGEND}")
-        known = {(way, case) for way, case in KNOWN_WRONG if way in table and case in cases}
+        known = {(way, case) for way, case in list_known_wrong(row.driver.name) if way in table and case in cases}
         assert not wrong - known, summary
-        assert not known - wrong, "these cells are right, so remove them from KNOWN_WRONG"
+        assert not known - wrong, "these cells are right, so remove them from list_known_wrong"
 
     return check
 

@@ -68,11 +68,10 @@ class UrlAccess:
 
     def call_driver(self, connection: Any, method: str, *arguments: object) -> Any:
         driver = self.get_driver(connection)
-        if self._row.driver.module == "mysql.connector":
-            if method == "autocommit":
-                return setattr(driver, method, *arguments)
-            if method == "begin":
-                return driver.start_transaction()
+        if method == "autocommit" and self._row.driver.module in ("mysql.connector", "mariadb"):
+            return setattr(driver, method, *arguments)
+        if method == "begin" and self._row.driver.module == "mysql.connector":
+            return driver.start_transaction()
         return getattr(driver, method)(*arguments)
 
 

@@ -111,6 +111,10 @@ def _committing(name: str, databases: tuple[str, ...], steps: list[Step]) -> Way
 _USE_TEMPORARY_TABLE = ("CREATE TEMPORARY TABLE scratch (n INT)", "INSERT INTO scratch VALUES (1)")
 
 NOTHING = _control("nothing", ALL, [write_b])
+ROLLBACKS_BEFORE_COMMIT = [
+    Way("ROLLBACK, B, COMMIT", ALL, ["ROLLBACK", write_b, "COMMIT"]),
+    Way("ROLLBACK, BEGIN, B, COMMIT", ALL, ["ROLLBACK", "BEGIN", write_b, "COMMIT"]),
+]
 CHAINED_ROLLBACK = Way("ROLLBACK AND CHAIN, B, COMMIT", SERVERS, ["ROLLBACK AND CHAIN", write_b, "COMMIT"])
 WAYS = (
     NOTHING,
@@ -134,8 +138,7 @@ WAYS = (
     _committing("B, COMMIT", ALL, [write_b, "COMMIT"]),
     _committing("COMMIT AND CHAIN", SERVERS, ["COMMIT AND CHAIN", write_b]),
     Way("ROLLBACK", ALL, ["ROLLBACK", write_b]),
-    Way("ROLLBACK, B, COMMIT", ALL, ["ROLLBACK", write_b, "COMMIT"]),
-    Way("ROLLBACK, BEGIN, B, COMMIT", ALL, ["ROLLBACK", "BEGIN", write_b, "COMMIT"]),
+    *ROLLBACKS_BEFORE_COMMIT,
     CHAINED_ROLLBACK,
     _committing("CREATE TABLE", ALL, ["CREATE TABLE IF NOT EXISTS notes (n INT)", write_b]),
     _committing("TRUNCATE", SERVERS, ["TRUNCATE TABLE notes", write_b]),
