@@ -16,7 +16,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.session import execute
 from raftcoord.limits import WorkerBounds
 from raftcoord.participants import interface
-from raftcoord.participants.sql import requests
+from raftcoord.participants.managed import participant
 from raftcoord.participants.worker import in_doubt
 from raftcoord_cli.main import main
 from tests.admin.doctor.wallets import read_rows, run_transaction
@@ -106,7 +106,7 @@ def test_failing_confirms_log_few_tracebacks(tmp_path: Path, caplog: pytest.LogC
 
 
 def test_duplicates_of_slow_failing_confirm_share_one_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "GROUP_COMMIT_S", 0)  # every call counts as slow
+    monkeypatch.setattr(participant, "GROUP_COMMIT_S", 0)  # every call counts as slow
     calls = 0
 
     def is_broken() -> bool:
