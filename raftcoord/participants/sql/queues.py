@@ -23,7 +23,7 @@ _PLANNING_S: Final = 0.002
 
 @dataclass(slots=True, eq=False)
 class Plan:
-    """What is known about a request before its transaction, and then its result."""
+    """The work that is done for a request before its transaction, and later the request's result."""
 
     request: Request
     guard: StoreGuard

@@ -509,7 +509,7 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         return result
 
     def _execute_combined(self, statement: Statement) -> Result:
-        """Send each run of statements that a compound statement can hold in one round trip, and any other alone."""
+        """Combine consecutive statements if a compound statement can hold them, and send the others separately."""
         parts = [*statement.ahead, statement.sql]
         while len(parts) > 1:
             leading = list(takewhile(lambda sql: sql.startswith(COMBINABLE), parts))
