@@ -20,10 +20,12 @@ class InstanceLock(NamedTuple):
     participant: str
     wait_ms: int
 
-    def digest(self, scope: str = "") -> str:
-        """Return 32 hex digits that identify the lock."""
-        return sha256(f"{scope}/{self.participant}".encode()).hexdigest()[:32]
 
-    def row_sql(self) -> str:
-        """Return the values of the lock row."""
-        return f"'#lock', '{self.digest()}', 'aborted', 0, ''"
+def compute_digest(participant: str, scope: str = "") -> str:
+    """Return 32 hex digits that identify the participant's lock."""
+    return sha256(f"{scope}/{participant}".encode()).hexdigest()[:32]
+
+
+def lock_row_sql(participant: str) -> str:
+    """Return the values of the participant's lock row."""
+    return f"'#lock', '{compute_digest(participant)}', 'aborted', 0, ''"

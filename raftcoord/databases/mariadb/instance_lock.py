@@ -6,7 +6,7 @@ The named lock is taken and released by assignments, which share the SET stateme
 from functools import lru_cache
 from typing import Final
 
-from raftcoord.databases.instance_lock import InstanceLock
+from raftcoord.databases.instance_lock import InstanceLock, compute_digest, lock_row_sql
 
 OUT_OF_RANGE: Final = "1690"
 """The error of ``require_sql``."""
@@ -26,7 +26,7 @@ def require_sql(condition: str) -> str:
 @lru_cache
 def name_sql(participant: str, database: str) -> str:
     """Return the lock's name as a literal. All databases of a server share these names."""
-    return f"_utf8mb4'raftcoord.{InstanceLock(participant, 0).digest(database)}'"
+    return f"_utf8mb4'raftcoord.{compute_digest(participant, database)}'"
 
 
 def acquire_sql(name: str, wait_ms: int, *, is_mysql: bool) -> str:
@@ -62,4 +62,5 @@ def write_row_sql(lock: InstanceLock) -> str:
 
     The row is a lock for the transactions on one node. Of two that overlap on different nodes, one is rolled back.
     """
-    return f"INSERT INTO raftcoord_branches VALUES ({lock.row_sql()}) ON DUPLICATE KEY UPDATE at_ms = at_ms + 1"
+    row = lock_row_sql(lock.participant)
+    return f"INSERT INTO raftcoord_branches VALUES ({row}) ON DUPLICATE KEY UPDATE at_ms = at_ms + 1"

@@ -8,7 +8,7 @@ statement has its own. The functions return templates for one round trip, with t
 from functools import lru_cache
 from typing import Final
 
-from raftcoord.databases.instance_lock import InstanceLock
+from raftcoord.databases.instance_lock import compute_digest, lock_row_sql
 from raftcoord.databases.postgresql import silence
 
 CHECK_CLIENT: Final = "set_config('client_connection_check_interval', '250', true)"
@@ -67,7 +67,7 @@ def lock_after_listeners_sql(participant: str, limits: str) -> str:
     """
     return (
         f"{_SET_WAIT}; SELECT pg_advisory_xact_lock({_key_sql(participant)}), {limits}; "
-        f"INSERT INTO raftcoord_branches SELECT {InstanceLock(participant, 0).row_sql()} WHERE {_KEEPS_SNAPSHOT} "
+        f"INSERT INTO raftcoord_branches SELECT {lock_row_sql(participant)} WHERE {_KEEPS_SNAPSHOT} "
         "ON CONFLICT (participant, txid) DO UPDATE SET at_ms = 0"
     )
 
@@ -75,4 +75,4 @@ def lock_after_listeners_sql(participant: str, limits: str) -> str:
 @lru_cache
 def _key_sql(participant: str) -> str:
     """Advisory locks belong to a database. The table's id distinguishes its schemas."""
-    return f"'raftcoord_branches'::regclass::oid::int, {int(InstanceLock(participant, 0).digest()[:7], 16)}"
+    return f"'raftcoord_branches'::regclass::oid::int, {int(compute_digest(participant)[:7], 16)}"

@@ -36,10 +36,11 @@ from raftcoord.participants.sql.statements import DatabaseNotReady
 from raftcoord.types import TxId, Vote
 
 _log: Final = logging.getLogger("raftcoord.participants")
-VIOLATION_CODES: Final = ("23", "SQLITE_CONSTRAINT")
+_VIOLATION_CODES: Final = ("23", "SQLITE_CONSTRAINT")
 """The prefixes of the error codes for a violated constraint. MariaDB has no deferred constraints."""
-TRIGGER_CODES: Final = ("P0", "45")
+_TRIGGER_CODES: Final = ("P0", "45")
 """The prefixes for PL/pgSQL's own errors, and for user-defined exceptions."""
+REFUSAL_CODES: Final = (*_VIOLATION_CODES, *_TRIGGER_CODES)
 
 
 class ConcurrentChange(Exception):
@@ -160,7 +161,7 @@ class SqlParticipant(ManagedParticipant):
 
     def _vote_after_violation(self, error: SqlError) -> Vote:
         """Return the same no vote for a deferred constraint or trigger as for an immediate one."""
-        if error.code.startswith(TRIGGER_CODES):
+        if error.code.startswith(_TRIGGER_CODES):
             return votes.failure_vote(self._functions[Prepare], self._name, error)
         return votes.violation_vote(error)
 

@@ -106,7 +106,9 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
             rest = [*statement.ahead[1:], statement.sql]
             adds_counts = not statement.reads and any(sql.startswith(WRITES) for sql in rest[:-1])
             if self._can_use_pipeline(rest) and not adds_counts:
-                return _raise_if_failed(_combine_responses(self._run_pipeline([_START, pipeline.compound_sql(rest)])))
+                started, response = self._run_pipeline([_START, pipeline.compound_sql(rest)])
+                _raise_if_failed(started)
+                return _raise_if_failed(response)
         return super().execute(statement)
 
     def _commit_and_end_request(self, ahead: Sequence[str]) -> Result:
@@ -180,11 +182,6 @@ class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
         from pymysql.cursors import Cursor
 
         return self.connection.cursor(Cursor)
-
-
-def _combine_responses(responses: Sequence[Result | SqlError]) -> Result | SqlError:
-    """Return the first error, or else the last result."""
-    return next((each for each in responses if isinstance(each, SqlError)), responses[-1])
 
 
 def _raise_if_failed(response: Result | SqlError) -> Result:
