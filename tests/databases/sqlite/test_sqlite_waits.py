@@ -3,9 +3,9 @@
 import asyncio
 import sqlite3
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from queue import SimpleQueue
 
 import pytest
 
@@ -66,8 +66,10 @@ def test_check_for_a_closed_connection_does_not_wait_for_a_statement() -> None:
     long_query = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5e7) SELECT max(i) FROM n"
     with closing(sqlite3.connect(":memory:", check_same_thread=False)) as connection, ThreadPoolExecutor(1) as pool:
         session = SqliteSession(connection)
+        started = SimpleQueue[str]()
+        connection.set_trace_callback(started.put)  # unlike Event.set, it keeps the GIL until it has returned
         running = pool.submit(connection.execute, long_query)
-        time.sleep(0.1)
+        started.get(timeout=30)
         assert not session.is_closed()
         while not running.done():
             connection.interrupt()
