@@ -10,15 +10,12 @@ The functions that return a Query are run like those in outcome_queries.py.
 """
 
 from collections.abc import Sequence
-from itertools import islice
 from typing import Final
 
 from raftcoord.core.outcome_queries import AppliedState, Propose, Query, abort_command, final_status, read_barrier
 from raftcoord.core.participant import LOSS_ADVICE
 from raftcoord.core.repairs import RECORD_UNCONFIRMED_MESSAGE, damage_limit_message
-from raftcoord.core.tables.commits import KEPT_MAX
 from raftcoord.core.tables.damages import LOSS_CODE, ChooseOutcome, Damages, Heuristic
-from raftcoord.core.tables.decisions import Decisions
 from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, Overloaded, Unavailable
 from raftcoord.types import State, TxId, Verdict
 
@@ -27,8 +24,6 @@ _PREPARED_TEXT: Final = (
     f"{LOSS_CODE}its store has lost this commit, but still has the vote. Do not repair it by hand, because the "
     f"participant finishes the branch again. {LOSS_ADVICE}"
 )
-_OPEN_SCANNED_MAX: Final = 2_000
-"""How many open decisions an instance's hello may read, so that it does not delay transactions."""
 
 
 def is_from_replaced_store(applied: AppliedState, txid: TxId, branch: str) -> bool:
@@ -39,21 +34,6 @@ def is_from_replaced_store(applied: AppliedState, txid: TxId, branch: str) -> bo
     binding = applied.ledger.participants.get(branch)
     decision = applied.ledger.decision(txid)
     return binding is not None and decision is not None and decision.at_ms < binding.at_ms
-
-
-def list_open_commits(applied: AppliedState, branch: str) -> tuple[TxId, ...]:
-    """Return the newest committed transactions whose acknowledgement the ledger lacks for participant ``branch``.
-
-    Its store must have their votes. An instance that restarts right after a loss may find nothing else missing.
-    """
-    found = (
-        decision.txid
-        for decision in islice(applied.ledger[Decisions].iter_newest_open(), _OPEN_SCANNED_MAX)
-        if decision.verdict is Verdict.COMMIT
-        and branch in decision.outstanding
-        and not is_from_replaced_store(applied, decision.txid, branch)
-    )
-    return tuple(islice(found, KEPT_MAX))
 
 
 def report_loss(

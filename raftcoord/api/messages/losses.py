@@ -28,7 +28,7 @@ class StoreState(NamedTuple):
     Attributes:
         has_loss: Whether the store has a loss that no operator has acknowledged.
         commits: The latest commits that the store has acknowledged.
-        votes: The newest committed transactions that it has not acknowledged. Only the first notification has them.
+        votes: The latest committed transactions that it has not acknowledged. It must have their votes.
     """
 
     applied_index: int

@@ -294,10 +294,6 @@ class Decisions(Table):
         """Iterate over the decisions that have an outstanding branch, in log order."""
         return iter(tuple(self._open.values()))
 
-    def iter_newest_open(self) -> Iterator[Decision]:
-        """Iterate over the open decisions, newest first. The table must not change during the iteration."""
-        return reversed(self._open.values())
-
     def open_since(self, index: int) -> list[Decision]:
         """Return the open decisions recorded after log index ``index``, oldest first.
 
@@ -305,7 +301,7 @@ class Decisions(Table):
         because ``_open`` is ordered by index.
         """
         found = []
-        for decision in self.iter_newest_open():
+        for decision in reversed(self._open.values()):
             if decision.index <= index:
                 break
             found.append(decision)
@@ -315,6 +311,10 @@ class Decisions(Table):
     def open_decision(self, txid: TxId) -> Decision | None:
         """Return the decision if it has an outstanding branch, else None. This never reads the disk."""
         return self._open.get(txid)
+
+    def filter_open(self, txids: Sequence[TxId]) -> list[Decision]:
+        """Return the decisions of those ``txids`` that have an outstanding branch."""
+        return [self._open[txid] for txid in txids if txid in self._open]
 
     @property
     def open_count(self) -> int:

@@ -11,6 +11,7 @@ If an acknowledgement is lost here, the ledger still has the decision as open, s
 acknowledged once more.
 """
 
+from functools import partial
 from typing import Final
 
 from raftcoord.core.tables.commits import RecordCommit
@@ -88,10 +89,14 @@ class AckBatcher:
     def add_resource_commit(self, txid: TxId, name: str) -> None:
         """Queue the commit that resource ``name`` has just acknowledged as its latest."""
         if self._is_recordable_commit(txid, name):
-            if not self._resource_commits:
-                self._timers.call_after(_RESOURCE_DELAY_MS, lambda: self._propose_commits(self._resource_commits))
-            command = RecordCommit(name, 0, txid)  # the resolver needs the greatest txid, not the last
-            self._resource_commits[name] = max(command, self._resource_commits.get(name, command))
+            self._queue_resource_commit(RecordCommit(name, 0, txid))
+
+    def _queue_resource_commit(self, command: RecordCommit) -> None:
+        commits = self._resource_commits
+        if not commits:
+            self._timers.call_after(_RESOURCE_DELAY_MS, lambda: self._propose_commits(commits))
+        # The resolver needs the greatest txid, not the last.
+        commits[command.branch] = max(command, commits.get(command.branch, command))
 
     def _is_recordable_commit(self, txid: TxId, branch: str) -> bool:
         ledger = self._replica.ledger
@@ -100,10 +105,30 @@ class AckBatcher:
         return is_open_commit and ledger.version >= LOSSES_VERSION
 
     def _propose_commits(self, commits: dict[str, RecordCommit]) -> None:
-        """Propose and remove ``commits``. A failed proposal is not repeated, because a later commit replaces it."""
-        for command in commits.values():
-            try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, lambda _: None)
+        """Propose and remove ``commits``. Those that fail are queued again."""
+        commands = list(filter(self._is_current, commits.values()))
         commits.clear()
+        deadline = self._timers.time() + _DEADLINE_MS / 1000
+        for command in commands:
+            if not try_propose(self._replica, command, deadline, partial(self._on_commit_result, command)):
+                self._requeue_commit(command)
+
+    def _is_current(self, command: RecordCommit) -> bool:
+        """Return False if the commit's store was replaced, or has been found to lack it, while it was queued."""
+        ledger = self._replica.ledger
+        binding = ledger.participants.get(command.branch)
+        is_bound = not command.bound_ms or (binding is not None and binding.at_ms == command.bound_ms)
+        return is_bound and ledger.damage(command.txid, command.branch) is None
+
+    def _on_commit_result(self, command: RecordCommit, result: Result | RaftcoordError) -> None:
+        if isinstance(result, RaftcoordError):
+            self._requeue_commit(command)
+
+    def _requeue_commit(self, command: RecordCommit) -> None:
+        if command.bound_ms:
+            self._participant_commits.setdefault(command.branch, command)
+        else:
+            self._queue_resource_commit(command)
 
     def flush(self) -> bool:
         """Propose a batch without its delay. Return whether the ledger already has every acknowledgement."""

@@ -8,6 +8,8 @@ A store loses its newest commits first, so a few branches stand for all of them:
 - Each yes vote is expected until a later vote has seen it. That vote then stands for both.
 - This instance's latest commit is expected too, and so are the latest commits that the nodes have recorded. Those cover
   other instances, and the time before a restart.
+- Before each prepare, a node also names the latest committed transactions that the store has not acknowledged. Their
+  votes are expected, whichever instance has cast them.
 
 A request reads the expected branches together with its own. If one is missing, the store calls ``verify`` with a read
 that cannot be stale. After a loss, the participant applies outcomes, but refuses new votes. The worker reports the loss
@@ -68,7 +70,7 @@ class StoreHistory:
         self._last_commit: TxId | None = None
         self._reported: dict[TxId, BranchState] = {}
         self._recent: OrderedDict[TxId, BranchState] = OrderedDict()
-        """This instance's latest votes and commits. They are read only after a loss, to name its transactions."""
+        """The latest votes and commits that this instance has seen. They are read only after a loss, to name it."""
         self._lost: list[TxId] = []
         self.prepared_again: frozenset[TxId] = frozenset()
         """The lost transactions of which the store still has the vote. The participant finishes them again."""
@@ -89,7 +91,9 @@ class StoreHistory:
         with self._lock:
             self._votes.difference_update(seen)
             self._votes.add(txid)
-            self._drop_reported(seen)
+            for each in seen:
+                if (state := self._reported.pop(each, None)) is not None:
+                    self._remember(each, state)  # so that it is not read again while the nodes keep naming it
             self._remember(txid, BranchState.PREPARED)
 
     def record_commit(self, txid: TxId) -> None:
@@ -109,8 +113,10 @@ class StoreHistory:
     def _expect(self, txids: Sequence[TxId], state: BranchState) -> None:
         with self._lock:
             for txid in txids:
-                known = (self._recent.get(txid), self._reported.get(txid))
-                if txid not in self._lost and state not in known and BranchState.COMMITTED not in known:
+                earlier = self._reported.pop(txid, None)  # a branch that is named again is dropped last
+                if earlier is BranchState.COMMITTED or earlier is state:
+                    self._reported[txid] = earlier
+                elif txid not in self._lost and self._recent.get(txid) not in (state, BranchState.COMMITTED):
                     self._reported[txid] = state
             self._drop_reported(list(self._reported)[:-_REPORTED_MAX])
 

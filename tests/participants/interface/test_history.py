@@ -73,3 +73,14 @@ def test_lagging_node_does_not_end_a_stop() -> None:
     for index, has_loss, is_stopped in ((20, True, True), (10, False, True), (30, False, False), (20, True, False)):
         reports.apply_state(StoreState(index, has_loss, (), ()))
         assert reports.has_loss() == is_stopped
+
+
+def test_named_vote_is_expected_until_an_own_vote_has_seen_it() -> None:
+    history = StoreHistory("shop")
+    stuck = TxId.new()
+    for _ in range(50):  # during an outage, no vote succeeds
+        history.expect_votes([stuck, TxId.new()])
+        assert stuck in history.get_expected()
+    history.record_vote(own := TxId.new(), history.get_expected())
+    history.expect_votes([stuck])
+    assert list(history.get_expected()) == [own]
