@@ -51,6 +51,7 @@ STORE_EVENTS: Final = "tests/judges/participants/store_events"
 CHARGES: Final = "tests/judges/charges"
 STORIES: Final = "tests.judges.steps"
 SERVICE_STORIES: Final = "tests.judges.services"
+INSTANCE_STORIES: Final = "tests.judges.instances"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
@@ -262,6 +263,11 @@ def services(night: Night) -> None:
     play_stories(night, SERVICE_STORIES, [f"{each} --nodes 3" for each in HOMES])
 
 
+def instances(night: Night) -> None:
+    """New generated stories with several instances keep the data exact, and unrelated orders commit."""
+    play_stories(night, INSTANCE_STORIES, ["postgresql", "mariadb", "redis"])
+
+
 def play_stories(night: Night, module: str, runs: list[str]) -> None:
     """Share the time between ``runs``, each of which is a database with options."""
     for at, arguments in enumerate(map(str.split, runs)):
@@ -396,6 +402,7 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "kills": (kills, 20),
     "steps": (steps, 75),
     "services": (services, 40),
+    "instances": (instances, 30),
     "brokers": (brokers, 20),
     "databases": (databases, 60),
     "replicated": (replicated, 10),

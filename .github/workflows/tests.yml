@@ -37,7 +37,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulator, bugs, drills, kills, steps, services, brokers, databases, replicated, stores, fuzzing, tests, lowest, newest]
+        part: [simulator, bugs, drills, kills, steps, services, instances, brokers, databases, replicated, stores, fuzzing, tests, lowest, newest]
     steps:
       - uses: actions/checkout@v7
         with:
