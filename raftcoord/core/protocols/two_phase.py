@@ -16,6 +16,7 @@ exactly one reply. Branches receive nothing before a decision is recorded.
 - If the ledger has a COMMIT with other branches or payloads, or a COMMIT although this coordinator proposed ABORT, then
   another transaction used the same txid. The caller gets an error that names it. Our branches that this COMMIT does not
   name receive ABORT. The coordinator that proposed it delivers it to the others.
+- An ABORT with other payloads gives that error too, because its reason may not apply to ours.
 - FORGOTTEN: the txid is now older than the horizon. A branch that is still prepared cannot belong to a forgotten COMMIT
   (see tables/decisions.py), so ours receive ABORT. But a node proposes again when a leader is lost, and the first
   proposal may have been recorded, carried out and forgotten by then. So the reply is that the outcome is in doubt.
@@ -200,6 +201,7 @@ class ProposalOutcome(enum.Enum):
     OURS = "COMMIT with our branches"
     ANOTHERS = "COMMIT of another transaction"
     ABORTED = "ABORT"
+    ANOTHERS_ABORT = "ABORT of a transaction with other payloads"
     FORGOTTEN = "older than the horizon"
 
 
@@ -259,9 +261,11 @@ REPLIES: Final[dict[tuple[Verdict, ProposalOutcome], tuple[type[Reply | ReplyTxi
     (Verdict.COMMIT, ProposalOutcome.OURS): (Reply, Verdict.COMMIT),
     (Verdict.COMMIT, ProposalOutcome.ANOTHERS): (ReplyTxidUsed, Verdict.ABORT),
     (Verdict.COMMIT, ProposalOutcome.ABORTED): (Reply, Verdict.ABORT),
+    (Verdict.COMMIT, ProposalOutcome.ANOTHERS_ABORT): (ReplyTxidUsed, Verdict.ABORT),
     (Verdict.COMMIT, ProposalOutcome.FORGOTTEN): (ReplyInDoubt, Verdict.ABORT),
     (Verdict.ABORT, ProposalOutcome.ANOTHERS): (ReplyTxidUsed, Verdict.ABORT),
     (Verdict.ABORT, ProposalOutcome.ABORTED): (Reply, Verdict.ABORT),
+    (Verdict.ABORT, ProposalOutcome.ANOTHERS_ABORT): (ReplyTxidUsed, Verdict.ABORT),
     (Verdict.ABORT, ProposalOutcome.FORGOTTEN): (ReplyInDoubt, Verdict.ABORT),
 }
 
@@ -420,7 +424,8 @@ def _classify_result(proposed: ProposeDecide, result: DecideResult, digest: str 
     decision = result.decision
     check(decision is not None, "a recorded outcome without its decision")
     assert decision is not None
+    has_same_payloads = decision.digest in (None, digest)
     if decision.verdict is Verdict.ABORT:
-        return ProposalOutcome.ABORTED
-    is_same = decision.digest in (None, digest) and set(decision.branches) == set(proposed.branches)
+        return ProposalOutcome.ABORTED if has_same_payloads else ProposalOutcome.ANOTHERS_ABORT
+    is_same = has_same_payloads and set(decision.branches) == set(proposed.branches)
     return ProposalOutcome.OURS if proposed.verdict is Verdict.COMMIT and is_same else ProposalOutcome.ANOTHERS

@@ -318,3 +318,19 @@ async def test_node_waits_for_an_http_caller(is_committed: bool) -> None:
         assert await is_still_waiting(repeat)
         acknowledge(seats)
         assert (await repeat)[0] == first.state
+
+
+@BOTH_METHODS
+async def test_concurrent_request_with_other_payloads_does_not_get_the_refusal(method: str) -> None:
+    async with open_shop() as shop:
+        shop.seats.script["prepare"] = SILENCE
+        call = asyncio.ensure_future(getattr(shop.client, method)(BOOKING, **KEY))
+        await async_until(lambda: shop.seats.silent)
+        (txid,) = list_prepares(shop.seats)
+        other = compute_digest({"seats": "B2", "bank": 60})
+        refusal = Decide(txid, Verdict.ABORT, (), "B2 is taken", "seats", NOW_MS, other, AbortCause.VOTED_NO.value)
+        shop.nodes[0].consensus.log.append(refusal)
+        shop.seats.speak(YES)
+        with pytest.raises(KeyReused):
+            await call
+        await shop.seats.hears("abort", txid)
