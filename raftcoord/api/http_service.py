@@ -130,6 +130,10 @@ class ServiceLate(ServiceFailed):
     """The service did not respond in time. It may still be working on the request."""
 
 
+class ResponseTooLarge(ServiceFailed):
+    """The service's response, or the result in its vote, exceeds a limit."""
+
+
 class NotConnected(ServiceFailed):
     """A call needs a new connection, which its caller has not allowed."""
 
@@ -479,7 +483,7 @@ def _parse_retry_after_s(headers: http.client.HTTPMessage) -> float:
 
 def _parse_json_object(what: str, answer: bytes) -> dict[str, Any]:
     if len(answer) > ANSWER_BYTES_MAX:
-        raise ServiceFailed(
+        raise ResponseTooLarge(
             f"{what} returned more than {ANSWER_BYTES_MAX >> 20} MiB; the response must contain only the JSON object"
         )
     try:

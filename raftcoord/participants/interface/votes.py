@@ -11,6 +11,7 @@ from typing import Final
 
 from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_reason
 from raftcoord._internal.logs.sanitize import scrub_error
+from raftcoord.api.payloads import ResultTooLarge
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases.error_descriptions import describe_error, describe_violation, remove_quoted
@@ -93,6 +94,8 @@ def violation_vote(error: Exception) -> Vote:
 
 def failure_vote(function: str, participant: str, error: Exception) -> Vote:
     """Return the no vote for a user function that raised ``error`` and was rolled back. Log unexpected errors."""
+    if isinstance(error, ResultTooLarge):
+        return error.vote
     if any(base.__name__ == "IntegrityError" for base in type(error).__mro__):  # DB-API 2.0: a violated constraint
         return violation_vote(error)
     _log.error("%s of participant %s failed, and its changes were undone", function, participant, exc_info=error)

@@ -23,7 +23,7 @@ from raftcoord._internal.abort_reasons import retryable_reason
 from raftcoord._internal.enclosures import FunctionEnclosure
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.logs.sanitize import RateLimitedLogger
-from raftcoord.api.payloads import validate_result
+from raftcoord.api.payloads import ResultTooLarge, validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, TABLE, Action, Ask, BranchState, Rule
 from raftcoord.databases.failures import group_members, transient_cause
@@ -578,7 +578,7 @@ class ManagedParticipant(SeveralClusters):
     def _with_result(self, stored: StoredBranch, returned: object, *, in_list: bool = False) -> StoredBranch:
         """Return a copy of ``stored`` that includes the value that the first-phase function ``returned``.
 
-        Raises ParticipantFailed if the value is a Vote or cannot be serialized.
+        Raises ResultTooLarge, or ParticipantFailed if the value is a Vote or cannot be serialized.
         """
         name = self._functions[Prepare]
         if isinstance(returned, Vote):
@@ -589,6 +589,8 @@ class ManagedParticipant(SeveralClusters):
         try:
             result = validate_result(returned, self._name)
             return stored.with_result([returned], [result]) if in_list else stored.with_result(returned, result)
+        except ResultTooLarge:
+            raise
         except LocalProtocolError as error:
             raise ParticipantFailed(
                 f"the {name}() method of participant {self._name} returned a value that cannot be sent: {error}"
