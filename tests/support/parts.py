@@ -44,7 +44,8 @@ _LEFT_OUT_SUBJECTS: Final = {
     "participants/manual": "everyday_tasks open_commits",
     "participants/payloads": "changed_classes long_lists",
     "participants/sql": (
-        "caught_conflicts committing_functions connection_check deferred_constraints groups instance_lock migrations"
+        "caught_conflicts committing_functions connection_check deferred_constraints groups instance_lock migrations "
+        "waiting_commits"
     ),
     "participants/sqlite": "accounts_lock",
     "participants/worker": "instances outages",

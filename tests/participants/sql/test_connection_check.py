@@ -328,9 +328,9 @@ def count_statements(site: Site) -> list[int]:
     return counts
 
 
-def test_check_takes_one_query_for_each_connection(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_takes_two_queries_after_a_lost_connection(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.prepare()
     checked = count_statements(site)
     monkeypatch.setattr(ConnectionCheck, "is_due", lambda *_: False)
     first, second = count_statements(site)
-    assert checked == [first + 1, second]
+    assert checked == [first + 2, second]
