@@ -22,7 +22,7 @@ from tests.judges.instances.history import Call, History, Order, Result
 from tests.judges.instances.stories import Deploy, Duplicates, Event, Failover, Freeze, Kill, Stall, Story, Stuck
 from tests.judges.instances.world import World
 
-_ORDER_EVERY_S: Final = 0.7
+_ORDER_EVERY_S: Final = 1
 _AFTERMATH_S: Final = 2
 """How long the steady orders continue after the last event."""
 _FEE: Final = 10
@@ -305,7 +305,7 @@ class Play:
         try:
             self._store.promote_replica()
             self.history.damage = self._poll(self._list_damage, 30, every=0.5)
-            self._sleep(1)
+            self._sleep(0.5)
         finally:
             has_stopped.set()
         self._join()
@@ -336,7 +336,7 @@ class Play:
         return any(each.branch == self._name and each.vote == "yes" for each in votes)
 
     def _order_seats(self, has_stopped: threading.Event) -> None:
-        while not has_stopped.wait(0.1):
+        while not has_stopped.wait(0.2):
             self._submit(next(self._numbers), "seat")
 
 

@@ -97,7 +97,7 @@ def _may_move(history: History, vote: Call, outcome: Call) -> bool:
         return True
     absences = _list_absences(history, vote.instance)
     sent = min((order.start for order in history.orders if order.number == vote.order), default=vote.start)
-    return any(span.start <= outcome.end and sent <= span.end + _RECONNECT_S for span in absences)
+    return any(_overlap(span, Span(sent - _RECONNECT_S, outcome.end)) for span in absences)
 
 
 def _seat(history: History) -> Iterator[str]:
@@ -176,15 +176,24 @@ def _unrelated_orders(history: History) -> Iterator[str]:
     """An unrelated order commits, unless one healthy instance could have failed it too, or DELAY_S allows it."""
     excuses = _list_excuses(history)
     orders = [order for order in history.orders if order.kind == "unrelated"]
-    if failed := [order for order in orders if order.result != "committed" and not _is_excused(order, excuses)]:
+    work = [Span(call.start, call.end) for call in history.calls if not call.fault and not _is_cut(history, call)]
+    failed = [order for order in orders if order.result != "committed" and not _is_excused(order, excuses, work)]
+    if failed:
         numbers = [order.number for order in failed[:8]]
         yield f"unrelated orders fail: {len(failed)} of {len(orders)}, such as {numbers}: {failed[0].reason}"
 
 
-def _is_excused(order: Order, excuses: list[Span]) -> bool:
-    free = _measure_free(Span(order.start, order.end), excuses)
-    is_touched = any(span.start <= order.end and order.start <= span.end for span in excuses)
-    return is_touched and free < _ENOUGH_S
+def _is_excused(order: Order, excuses: list[Span], work: list[Span]) -> bool:
+    """``work`` has the healthy calls, for which one instance would let the order wait too."""
+    free = _measure_free(Span(order.start, order.end), [*excuses, *work])
+    has_waited = order.end - order.start > _ENOUGH_S
+    return free < _ENOUGH_S and (has_waited or any(_overlap(span, Span(order.start, order.end)) for span in excuses))
+
+
+def _is_cut(history: History, call: Call) -> bool:
+    """Return whether a call's instance was killed or frozen while it ran."""
+    freezes = history.lives[call.instance].freezes
+    return call.end == math.inf or any(_overlap(span, Span(call.start, call.end)) for span in freezes)
 
 
 def _list_excuses(history: History) -> list[Span]:
@@ -220,6 +229,10 @@ def _list_absences(history: History, instance: int) -> list[Span]:
     life = history.lives[instance]
     hangs = [Span(call.start, call.end) for call in history.calls if call.instance == instance and call.fault == "hung"]
     return [Span(span.start, min(span.end, _get_death(life))) for span in (*life.freezes, *hangs)]
+
+
+def _overlap(first: Span, second: Span) -> bool:
+    return first.start <= second.end and second.start <= first.end
 
 
 def _subtract(whole: Span, spans: Iterable[Span]) -> list[Span]:

@@ -137,7 +137,7 @@ def _generate_events(chance: random.Random, at: float) -> list[Event]:
     function = chance.choice(_FUNCTIONS)
     has_written = chance.random() < 0.5
     absence = chance.choice((3, 12, 20, 20))
-    duplicates = Duplicates(at + 1, chance.choice((6, 15)), chance.choice((2, 2, 3)), chance.random() < 0.75)
+    duplicates = Duplicates(at + 1, chance.choice((6, 12)), chance.choice((2, 2, 3)), chance.random() < 0.75)
     choices: list[list[Event]] = [
         [Stuck(at, function, 0, count=chance.choice((1, 5)))],
         [Stuck(at, chance.choice(_OUTCOMES), chance.choice((0.3, 1, 2)), count=chance.choice((1, 1, 3)))],

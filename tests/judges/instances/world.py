@@ -27,8 +27,8 @@ from tests.judges.instances.fleet import Fleet
 from tests.judges.instances.history import Result, Span
 from tests.judges.instances.stores import start_server
 
-_CONTROL_EVERY_S: Final = 0.25
-_CONTROL_SLOW_S: Final = 0.75
+_CONTROL_EVERY_S: Final = 0.4
+_CONTROL_SLOW_S: Final = 0.5
 
 
 class World:
