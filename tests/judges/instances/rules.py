@@ -26,6 +26,8 @@ _ENOUGH_S: Final = 2.5
 """An order must commit if it has this much time in which nothing may delay it. It normally needs a hundredth."""
 _RECONNECT_S: Final = 2
 """The time that an instance may need to resume its work after a start, a freeze or a hang."""
+_BACKLOG_SHARE: Final = 0.2
+"""The share of an outage of all instances that they may need afterwards, to abort the expired orders."""
 _SHARE_MARGIN_S: Final = 0.25
 """How far stuck orders may exceed their share. The duration of a quick failure varies with the machine's load."""
 _WAKE_S: Final = 5
@@ -216,8 +218,10 @@ def _list_excuses(history: History) -> list[Span]:
         for life, spans in zip(history.lives, absences, strict=True)
         for span in _subtract(Span(life.ready, life.ended), spans)
     ]
-    outages = _subtract(Span(-math.inf, math.inf), healthy)
-    return [*history.busy, *excuses, *(Span(span.start, span.end + _RECONNECT_S) for span in outages)]
+    for outage in _subtract(Span(min(life.started for life in history.lives), math.inf), healthy):
+        backlog_s = _BACKLOG_SHARE * (outage.end - outage.start)
+        excuses.append(Span(outage.start, outage.end + _RECONNECT_S + backlog_s))
+    return [*history.busy, *excuses]
 
 
 def _get_death(life: Life) -> float:
