@@ -52,6 +52,7 @@ _PROCEDURES: Final = {
     "RaftcoordNodeDown": "[Nodes](../operations/troubleshoot.md#a-node-is-down)",
     "RaftcoordInDoubt": "[In doubt](../operations/troubleshoot.md#a-transaction-is-in-doubt)",
     "RaftcoordOpenTooLong": "[Open decisions](../operations/troubleshoot.md#a-decision-stays-open)",
+    "RaftcoordHorizonHeld": "[Stuck undos](../guides/saga.md#an-undo-that-keeps-failing)",
     "RaftcoordDamage": "[Damage](../operations/troubleshoot.md#damage)",
     "RaftcoordLedgerCorrupt": "[A damaged ledger](../operations/repair.md#a-damaged-ledger)",
     "RaftcoordDiskFull": "[Disk](performance.md#disk-and-memory)",

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord.admin.doctor.findings import CLUSTER, Row, Severity
 from raftcoord.api.answers import NodeStatus
+from raftcoord.api.reports.horizon import LAG_MS_MAX, compute_lag_ms
 
 SKEW_WARNING_MS: Final = 1_000
 """Clock skew above which the doctor warns, in milliseconds.
@@ -125,13 +126,29 @@ def check_horizon(
     if clocks and answering:
         median = statistics.median_low(clocks.values())
         time_ms = now_ms + median.ahead_ms
-        horizon_ms = max(info["horizon_ms"] for info in answering.values())
-        rows.append(
-            _check_horizon_offset(
-                horizon_ms - time_ms, median.error_ms, min(retentions.values(), default=retention_ms), horizon_ms
-            )
-        )
+        latest = max(answering.values(), key=lambda info: info["horizon_ms"])
+        horizon_ms = latest["horizon_ms"]
+        row = _check_horizon_offset(horizon_ms - time_ms, median.error_ms, min(retentions.values()), horizon_ms)
+        rows.append(row if row.verdict else _check_held_horizon(latest, time_ms) or row)
     return rows
+
+
+def _check_held_horizon(status: NodeStatus, time_ms: float) -> Row | None:
+    if saga := status.get("horizon_saga"):
+        what = f"saga {saga} is not undone, so no later transaction is deleted, and the ledger grows"
+        fix = (
+            f"run raftcoord txn why {saga}, and correct the cause of the undo's failure. To stop waiting for that "
+            f"step, run: raftcoord txn close STEP {saga} --as NAME --why REASON"
+        )
+        return Row(CLUSTER, HORIZON, Severity.WARNING, what, fix)
+    if (lag_ms := compute_lag_ms(status, time_ms)) > LAG_MS_MAX:
+        what = f"the deletion of old transactions is {_format_long_duration(lag_ms)} overdue"
+        fix = (
+            "correct any clock that the other checks report, because that stops the deletion. Otherwise no action is "
+            "needed: after a downtime, a recovery or a stuck saga, the horizon catches up by nine minutes each minute"
+        )
+        return Row(CLUSTER, HORIZON, Severity.WARNING, what, fix)
+    return None
 
 
 def _check_horizon_offset(ahead_ms: float, error_ms: float, retention_ms: int, horizon_ms: int) -> Row:

@@ -127,7 +127,7 @@ def of_horizon(ahead_ms: int, retentions: tuple[int, ...] = (HOUR_MS, HOUR_MS, H
     """Check a horizon at the given offset from local time. ``clock`` holds the nodes' clock offsets."""
     names = [f"n{number}" for number in range(1, len(retentions) + 1)]
     answering = {
-        name: {"horizon_ms": NOW_MS + ahead_ms, "retention_ms": kept}
+        name: {"horizon_ms": NOW_MS + ahead_ms, "retention_ms": kept, "lost_until_ms": 0}
         for name, kept in zip(names, retentions, strict=True)
     }
     times = {name: ClockOffset(clock.get(name, 0), 10) for name in names}
@@ -143,7 +143,8 @@ def of_horizon(ahead_ms: int, retentions: tuple[int, ...] = (HOUR_MS, HOUR_MS, H
         (-HOUR_MS + limits.ClockBounds.spread_ms_max + 11, Severity.WARNING),
         (-HOUR_MS + limits.ClockBounds.spread_ms_max + 10, Severity.OK),
         (-HOUR_MS, Severity.OK),
-        (-48 * HOUR_MS, Severity.OK),
+        (-HOUR_MS - 600_000, Severity.OK),
+        (-48 * HOUR_MS, Severity.WARNING),
         (-NOW_MS, Severity.OK),
     ],
 )
@@ -157,6 +158,12 @@ def test_horizon_is_checked_against_clock_and_retention(ahead_ms: int, verdict: 
 def test_retention_is_reported_as_counted_from_creation(ahead_ms: int) -> None:
     (row,) = of_horizon(ahead_ms)
     assert "that were created" in str(row)
+
+
+def test_horizon_that_waits_after_a_recovery_is_not_reported() -> None:
+    status = {"horizon_ms": NOW_MS - 48 * HOUR_MS, "retention_ms": HOUR_MS, "lost_until_ms": NOW_MS - HOUR_MS // 2}
+    (row,) = clocks.check_horizon({"n1": status}, {"n1": ClockOffset(0, 10)}, NOW_MS, HOUR_MS)
+    assert row.verdict is Severity.OK
 
 
 def test_future_horizon_is_detected_despite_skew() -> None:

@@ -19,13 +19,20 @@ import yaml
 from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftcoord.admin.doctor.clocks import ClockOffset, check_horizon
+from raftcoord.admin.doctor.findings import Row, Severity
+from raftcoord.api.operations import NODE
 from raftcoord.api.reports.overdue_metrics import collect_overdue_work
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.sagas import BeginStep
+from raftcoord.limits import RETENTION_MS_DEFAULT
 from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.telemetry.metrics import BranchMetrics, _collect_certificates
-from raftcoord.types import TxId
+from raftcoord.types import TxId, Verdict
 from tests.node.http.http_port import served_over_http
-from tests.node.world import Bank, new_txid
+from tests.node.world import NOW_MS, Bank, Caller, new_txid
 from tests.support.metric_page import metric_page
 
 REAL_TIME = True
@@ -97,6 +104,31 @@ async def test_in_doubt_counter_starts_at_zero() -> None:
         assert f'raftcoord_refused_requests_total{{error="InDoubt",operation="{operation}"}} 0.0' in text
 
 
+@pytest.mark.usefixtures("_disk")
+async def test_saga_that_holds_the_horizon_is_reported_until_its_step_is_closed() -> None:
+    async with served_over_http() as world:
+        caller = await Caller.of(world.served)
+
+        async def advance_and_check() -> tuple[float, Row]:
+            world.log.append(AdvanceHorizon(NOW_MS - RETENTION_MS_DEFAULT))
+            families = text_string_to_metric_families((await world.http.get("/metrics")).text)
+            (lag,) = (each.samples[0] for each in families if each.name == "raftcoord_horizon_lag_seconds")
+            status = await caller.ask(NODE.method)
+            (row,) = check_horizon({"n1": status}, {"n1": ClockOffset(0, 1)}, NOW_MS, RETENTION_MS_DEFAULT)
+            return lag.value, row
+
+        txid = new_txid(NOW_MS - RETENTION_MS_DEFAULT - 3_600_000)
+        world.log.append(BeginStep(txid, "flights", 7))
+        world.log.append(Decide(txid, Verdict.ABORT, (), "", "", NOW_MS))
+        lag_s, row = await advance_and_check()
+        assert (lag_s, row.verdict) == (3600, Severity.WARNING)
+        assert f"txn why {txid}" in row.fix
+
+        await caller.ask("close", [[txid, ["flights"]]], "ann", "the airline is down")
+        lag_s, row = await advance_and_check()
+        assert (lag_s, row.verdict) == (0, Severity.OK)
+
+
 def test_every_alert_has_instructions() -> None:
     rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
     for rule in rules:
@@ -110,6 +142,7 @@ FIRING = {
     "RaftcoordNodeDown": "up 0",
     "RaftcoordInDoubt": 'raftcoord_refused_requests_total{error="InDoubt"} 0+1x20',
     "RaftcoordOpenTooLong": "raftcoord_open_oldest_age_seconds 61",
+    "RaftcoordHorizonHeld": "raftcoord_horizon_lag_seconds 601+60x20",
     "RaftcoordDamage": "raftcoord_damages 1",
     "RaftcoordLedgerCorrupt": "raftcoord_ledger_corrupt 1",
     "RaftcoordSlowDisk": 'raftcoord_sync_seconds_bucket{le="0.1"} 0 raftcoord_sync_seconds_bucket{le="1"} 0+9x20'
