@@ -19,6 +19,8 @@ class ChangeListeners:
         """Callbacks for an applied membership change or a member's new addresses."""
         self.on_keys_change: list[Callable[[], None]] = []
         """Callbacks for a change of the ticket keys or the cluster version. They are also called after the start."""
+        self.on_applied: list[Callable[[], None]] = []
+        """Callbacks for any applied entries."""
         # What was last reported to the listeners.
         self._reported_leader: tuple[int | None, int] = (None, 0)
         self._reported_keys: object = None
@@ -44,3 +46,5 @@ class ChangeListeners:
             self._reported_leader = leadership
             for listener in self.on_leader_change:
                 listener()
+        for listener in self.on_applied:
+            listener()

@@ -53,6 +53,9 @@ REFUSAL: Final = "refusal"
 AWAITS_LATER_STEP: Final = "awaits_later_step"
 """The detail key of the ``unavailable`` error with which a node withholds the abort of a saga's step."""
 
+IS_DELIVERED: Final = "is_delivered"
+"""The detail key of the ``unavailable`` error with which a node withholds an outcome that the nodes deliver."""
+
 FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
 LOSS_ADVICE: Final = (
     "More may be lost than is listed, so compare the whole store before you acknowledge this; see 'A store has lost "

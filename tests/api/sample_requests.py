@@ -71,6 +71,7 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     "replace_participant": (("bank-a", None, "ann"), ["bank-a", None, "ann"]),
     "list_prepared": (("a",), ["a"]),
     "release_held": (("a", TXID, True, "ann", "it is undone"), ["a", bytes(TXID), True, "ann", "it is undone"]),
+    "retry_outcomes": (("a", [TXID]), ["a", [TXID]]),
     "read_prepared": (("a", [TXID]), ["a", [TXID]]),
     "forget_participant": (("bank-a", "ann"), ["bank-a", "ann"]),
     "lock": (

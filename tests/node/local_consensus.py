@@ -269,6 +269,8 @@ class LocalConsensus:
             answer = self._answers.pop(index, None)
             if answer is not None:
                 answer(result)
+            for listener in self.listeners.on_applied:
+                listener()
             if self.events.wanted:
                 self.events.emit(Applied(index))
 

@@ -43,7 +43,7 @@ GROUPS = {
     "List prepared branches, and read their payloads": "list_prepared read_prepared",
     "Repair transactions and keys, and acknowledge damage": (
         "acknowledge acknowledge_all close record_outcome finish_branch release_held rebind_keys allow_keys "
-        "lower_horizon"
+        "lower_horizon retry_outcomes"
     ),
     "Break locks, and read their fencing tokens": "break_lock lock_token",
     "Change nodes and participants, upgrade, and revoke certificates": (

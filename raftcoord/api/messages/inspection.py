@@ -1,4 +1,4 @@
-"""The requests with which an operator reads or releases the prepared branches of a running participant.
+"""The requests with which an operator reads, releases or retries the prepared branches of a running participant.
 
 The nodes store no payloads and have no passwords, so a node relays each request to one instance of the participant.
 node/handlers/inspection.py and participants/worker/inspection.py implement the two sides.
@@ -65,3 +65,14 @@ class ReleaseHeldRequest(NamedTuple):
     calls_again: Annotated[bool, fields.FLAG]
     who: Annotated[str, fields.ACTOR_NAME]
     why: Annotated[str, fields.OPERATOR_REASON]
+
+
+class RetryOutcomesRequest(NamedTuple):
+    """Retry the failing outcomes of the participant ``branch`` now: those of ``txids``, or else any.
+
+    Send this to every node. The result has ``pending``, the number of such outcomes that the node is delivering, and
+    the number of connected ``instances``.
+    """
+
+    branch: Annotated[str, fields.PARTICIPANT]
+    txids: Annotated[tuple[TxId, ...], fields.TXIDS]

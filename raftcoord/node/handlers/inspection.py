@@ -6,17 +6,18 @@ from raftcoord.api.messages import inspection
 from raftcoord.errors import NotYet
 from raftcoord.node.access.callers import Caller, OnAnswer
 from raftcoord.node.handlers.requests import NOT_ATTEMPTED, RequestHandlers
-from raftcoord.node.participants.sessions import ParticipantSession, Sessions
-from raftcoord.node.timers import TimerQueue
+from raftcoord.node.participants.sessions import ParticipantSession
+from raftcoord.node.transactions.delivery import Delivery
 
 
 class InspectionRelay:
     """Passes requests to instances, and their responses back. No payload is stored or logged."""
 
-    def __init__(self, handlers: RequestHandlers, sessions: Sessions, timers: TimerQueue) -> None:
+    def __init__(self, handlers: RequestHandlers, delivery: Delivery) -> None:
         self._handlers = handlers
-        self._sessions = sessions
-        self._timers = timers
+        self._delivery = delivery
+        self._sessions = delivery.sessions
+        self._timers = delivery.timers
 
     def list_prepared(self, request: inspection.ListPreparedRequest, caller: Caller, answer: OnAnswer) -> None:
         self._read(request.branch, request.instance, inspection.LIST_METHOD, [request.after], answer)
@@ -35,6 +36,13 @@ class InspectionRelay:
             self._relay(session, inspection.RELEASE_METHOD, [request.txid, request.calls_again], answer)
 
         self._handlers.after_read_barrier(NOT_ATTEMPTED, release, answer)  # the audit entry needs a majority
+
+    def retry_outcomes(self, request: inspection.RetryOutcomesRequest, caller: Caller, answer: OnAnswer) -> None:
+        name, txids = request
+        delivery = self._delivery
+        pending = sum(delivery.is_delivering(txid, name) for txid in txids) if txids else delivery.count_pending(name)
+        delivery.retry_now(name, txids)
+        answer({"pending": pending, "instances": len(self._sessions.live_sessions(name))})
 
     def _read(self, name: str, instance: int, method: str, params: list[Any], answer: OnAnswer) -> None:
         sessions = [each for each in self._sessions.all_sessions(name) if not each.endpoint.closed]

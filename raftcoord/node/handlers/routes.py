@@ -74,6 +74,7 @@ def add_routes(
     add(operations.LIST_PREPARED, inspections.list_prepared)
     add(operations.READ_PREPARED, inspections.read_prepared)
     add(operations.RELEASE_HELD, inspections.release_held)
+    add(operations.RETRY_OUTCOMES, inspections.retry_outcomes)
 
     add(operations.REPORT_LOSS, losses.report_loss)
     add(operations.LATEST_COMMITS, losses.list_latest_commits)

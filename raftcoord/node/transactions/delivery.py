@@ -1,8 +1,14 @@
 """Deliver outcomes to branches.
 
-Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered backoff, and immediately
-when the participant connects. Retries may fail indefinitely, so they use at most half of the requests in flight.
-The outcomes of different clients take turns.
+Each outcome is sent to its branch until the branch acknowledges it. The outcomes of different clients take turns.
+
+One party retries a failing outcome. While the ledger awaits the branch, that is the coordinator for a moment, and then
+the leader. If no instance is connected to the leader, it is a node that an instance has queried. Any other outcome is
+retried by the instances (participants/worker/queries.py).
+
+Retries, and the outcomes that this node takes over, wait in one of two queues that pause after a failure
+(retry_queue.py). An outcome moves to the second queue once it counts as stuck, so that it does not delay those that
+have failed only briefly.
 
 An outcome goes to the instance that voted (participants/voters.py). Any instance can get it if the voter has
 disconnected, reports an outage, has stopped answering, or has given up the branch after several failures.
@@ -18,7 +24,7 @@ Nothing here needs to survive a restart. The decision stays open in the ledger, 
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -27,6 +33,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import Env
 from raftcoord._internal.logs.sanitize import RateLimitedLogger, sanitize
 from raftcoord.api.messages.client_tags import NO_CLIENT
+from raftcoord.api.messages.voters import NOT_VOTER, OTHERS, RETRY
 from raftcoord.core.losses import is_from_replaced_store
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.repairs import damage_limit_message
@@ -38,9 +45,12 @@ from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.ledger.replication import ReplicatedLedger
 from raftcoord.node.participants.sessions import DeliveryFailure, ParticipantSession, Sessions
-from raftcoord.node.participants.voters import Voters
+from raftcoord.node.participants.voters import Voter, Voters
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.node.transactions.completion import AckBatcher
+from raftcoord.node.transactions.ledger_watch import LedgerWatch
+from raftcoord.node.transactions.retry_queue import RetryQueue
+from raftcoord.rpc import codes
 from raftcoord.telemetry.events import Acknowledged, Damaged, Delivering, Postponed
 from raftcoord.types import State, TxId, Verdict
 
@@ -53,9 +63,11 @@ _ABORT_AFTER_COMMIT: Final = (Verdict.ABORT, "already_committed")
 _DAMAGE_RESPONSES: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMIT}
 _RECORD_DEADLINE_MS: Final = 5_000
 
-_UNDO_POLL_MS_MIN: Final = 2
-_UNDO_POLL_MS_MAX: Final = 1_000
-"""The backoff between checks of an abort that waits for a later step (ms). It usually waits for one log entry."""
+_STUCK_S: Final = 1.0
+"""An outcome is stuck when several failed attempts have cost this much (s). Each counts as at least one backoff."""
+
+_STUCK_IN_FLIGHT_MAX: Final = 8
+"""Stuck outcomes may all fail slowly again, so few are sent together even after several have succeeded."""
 
 
 def _is_damage(verdict: Verdict, failure: DeliveryFailure) -> bool:
@@ -65,22 +77,28 @@ def _is_damage(verdict: Verdict, failure: DeliveryFailure) -> bool:
 class _PendingDelivery:
     """The delivery of one outcome to one branch.
 
-    The request is in flight while ``session`` is set. If only ``timer`` is set, the delivery is in backoff, or waits
-    for a later step. If neither is set, it is ready to be sent, or waits for the search for its voter. ``is_searched``
-    is true once ``voter`` has the result for the next attempt. ``is_voter_lost`` is true once the voter has left the
-    request unanswered.
+    The request is in flight while ``session`` is set, and in backoff if only ``timer`` is set. ``queue`` is the retry
+    queue of its current or next attempt. ``is_waiting`` is true while only a change of the ledger can continue it.
+
+    ``is_searched`` is true once ``voter`` has the search's result for the next attempt. ``is_voter_lost`` is true once
+    the request has been left unanswered.
     """
 
     __slots__ = (
+        "added_at",
         "asked_at",
         "attempt",
         "client_tag",
+        "cost_s",
         "failures",
         "is_damaged",
         "is_recorded",
+        "is_recovered",
         "is_searched",
         "is_voter_lost",
+        "is_waiting",
         "on_acknowledged",
+        "queue",
         "session",
         "timer",
         "txid",
@@ -88,18 +106,23 @@ class _PendingDelivery:
         "voter",
     )
 
-    def __init__(self, txid: TxId, verdict: Verdict, client_tag: int) -> None:
+    def __init__(self, txid: TxId, verdict: Verdict, client_tag: int, added_at: float, is_recovered: bool) -> None:
         self.txid = txid
         self.verdict = verdict
         self.client_tag = client_tag
+        self.added_at = added_at
+        self.is_recovered = is_recovered
         self.on_acknowledged: tuple[OnAcknowledged, ...] = ()
         self.session: ParticipantSession | None = None
         self.timer: Timer | None = None
+        self.queue: RetryQueue[_PendingDelivery] | None = None
+        self.is_waiting = False
         self.attempt = 0
         self.failures = 0
+        self.cost_s = 0.0
         self.is_damaged = False
         self.is_recorded = False
-        self.voter: ParticipantSession | None = None
+        self.voter: Voter | None = None
         self.is_searched = False
         self.is_voter_lost = False
         self.asked_at = 0.0
@@ -126,8 +149,10 @@ class Delivery:
         self.bounds: Final = bounds
         self.log = RateLimitedLogger(log, timers.time)
         self.voters = Voters(sessions, timers, bounds.delivery_answer_ms)
+        self.watch = LedgerWatch(replica)
         self._routes: dict[str, _DeliveryQueue] = {}
         sessions.on_connected.append(self._on_connected)
+        sessions.on_outage_ended.append(self._on_outage_ended)
 
     def deliver(
         self,
@@ -136,49 +161,80 @@ class Delivery:
         branch: str,
         on_acknowledged: OnAcknowledged | None = None,
         client_tag: int = NO_CLIENT,
+        *,
+        is_recovered: bool = False,
     ) -> None:
         """Send ``verdict`` to ``branch`` until it acknowledges, then call ``on_acknowledged``.
 
-        If this delivery is already in progress, only the callback is added.
+        If this delivery is already in progress, only the callback is added. ``is_recovered`` is true if another node
+        may have tried it, so that even the first attempt here is paced.
         """
         route = self._routes.get(branch)
         if route is None:
             route = self._routes[branch] = _DeliveryQueue(self, branch)
-        route.add(txid, verdict, on_acknowledged, client_tag)
+        route.add(txid, verdict, on_acknowledged, client_tag, is_recovered)
 
-    def defer_to_voter(
+    def retry_now(self, branch: str, txids: Sequence[TxId]) -> None:
+        """Send the outcomes of ``txids`` at once. Without txids, end the pauses between the retries of ``branch``."""
+        if route := self._routes.get(branch):
+            route.retry_now(txids)
+        for session in self.sessions.all_sessions(branch):
+            session.endpoint.notify(RETRY, [])
+
+    def on_query(
         self, txid: TxId, verdict: Verdict, asker: ParticipantSession, on_result: Callable[[bool], None]
     ) -> None:
-        """Deliver the outcome that ``asker`` has queried, if another instance is the voter.
+        """Deliver the outcome that ``asker`` has queried, if the ledger awaits it or another instance is the voter.
 
         ``on_result`` receives whether that is the case. Otherwise ``asker`` may apply the outcome itself.
 
         Most queries come from sweeps, which also list the running transactions of other instances. Those commits are
-        acknowledged in a moment, and then have no voter. The search therefore starts after a delay.
+        acknowledged in a moment, and then have no voter. The work therefore starts after a delay.
         """
 
-        def on_voter(voter: ParticipantSession | None) -> None:
-            is_deferred = voter is not None and voter.instance != asker.instance
-            if voter is not None and is_deferred and not self.is_delivering(txid, asker.name):
-                voter.votes.add(txid, voter)  # so that the delivery needs no second search
+        def respond(is_delivered: bool) -> None:
+            if not is_delivered and asker.has_others:
+                asker.endpoint.notify(OTHERS, [len(self.sessions.all_sessions(asker.name)) - 1])
+            on_result(is_delivered)
+
+        def on_voter(voter: Voter | None) -> None:
+            is_delivered = voter is not None and voter.session.instance != asker.instance
+            if voter is not None and is_delivered and not self.is_delivering(txid, asker.name):
+                asker.votes.add(txid, voter.session)
                 self.deliver(txid, verdict, asker.name)  # it moves to another instance if the voter does not finish
-            on_result(is_deferred)
+            respond(is_delivered)
 
         def needs_search() -> bool:
             # An acknowledged abort can still have a voter, because a late prepare can follow it.
             is_finished = verdict is Verdict.COMMIT and self.is_acknowledged(txid, asker.name)
             return not is_finished and self.voters.needs_search(asker.name)
 
-        def search_if_needed() -> None:
-            if needs_search():
-                self.voters.search(asker.name, txid, on_voter)
+        def handle() -> None:
+            if self.is_awaited(txid, asker.name):
+                if not self.is_left_to_leader(asker.name):
+                    self.deliver(txid, verdict, asker.name, is_recovered=True)
+                respond(True)
+            elif needs_search():
+                self.voters.search(asker.name, txid, on_voter, is_aborted=verdict is Verdict.ABORT)
             else:
-                on_result(False)
+                respond(False)
 
         if needs_search():
-            self.timers.call_after(2 * self.voters.compute_poll_interval_ms(asker.name), search_if_needed)
+            self.timers.call_after(2 * self.voters.compute_poll_interval_ms(asker.name), handle)
         else:
-            on_result(False)
+            handle()
+
+    def is_left_to_leader(self, branch: str) -> bool:
+        """Return whether another node is the leader, and can deliver the outcomes of ``branch``."""
+        if self.replica.is_leader:
+            return False
+        leader = self.replica.status.leader
+        return any(leader in session.nodes for session in self.sessions.all_sessions(branch))
+
+    def is_awaited(self, txid: TxId, branch: str) -> bool:
+        """Return whether the ledger lists ``branch`` as outstanding."""
+        decision = self.replica.ledger.open_decision(txid)
+        return decision is not None and branch in decision.outstanding
 
     def is_acknowledged(self, txid: TxId, branch: str) -> bool:
         """Return whether the ledger lists ``branch`` as finished. Another node may have delivered the outcome."""
@@ -224,13 +280,18 @@ class Delivery:
         route = self._routes.get(branch)
         taken = self.count_pending(branch)
         if route is not None and not stalled:
-            taken -= route.damaged + len(route.waiting_undos)
+            taken -= route.count_stalled()
         return taken < self.bounds.deliveries_pending_max // 2
 
     def _on_connected(self, name: str) -> None:
         route = self._routes.get(name)
         if route is not None:
-            route.on_participant_connected()
+            route.retry_now()
+
+    def _on_outage_ended(self, name: str) -> None:
+        route = self._routes.get(name)
+        if route is not None:
+            route.on_outage_ended()
 
 
 class _DeliveryQueue:
@@ -242,70 +303,147 @@ class _DeliveryQueue:
         self._bounds: Final = delivery.bounds
         self._name = name
         self._ready: Turns[_PendingDelivery] = Turns()
-        self._retries: Turns[_PendingDelivery] = Turns()
-        self._retries_in_flight: set[_PendingDelivery] = set()
+        pause_s_min = self._bounds.delivery_retry_ms_min / 1000
+        self._retries: RetryQueue[_PendingDelivery] = RetryQueue(
+            pause_s_min, running_max=max(1, self._bounds.deliveries_in_flight_max // 2), tolerated=2
+        )
+        self._stuck: RetryQueue[_PendingDelivery] = RetryQueue(
+            pause_s_min, running_max=_STUCK_IN_FLIGHT_MAX, tolerated=0
+        )
+        self._pause_timer: Timer | None = None
+        self._damaged = 0
+        self._waiting = 0
         self.in_flight = 0
         self.pending: dict[TxId, _PendingDelivery] = {}
-        self.damaged = 0  # number of pending outcomes that are damaged
-        self.waiting_undos: set[_PendingDelivery] = set()
 
-    def add(self, txid: TxId, verdict: Verdict, on_acknowledged: OnAcknowledged | None, client_tag: int) -> None:
+    def count_stalled(self) -> int:
+        """Return the number of pending outcomes that may never complete."""
+        return self._damaged + self._waiting + self._stuck.count
+
+    def add(
+        self, txid: TxId, verdict: Verdict, on_acknowledged: OnAcknowledged | None, client_tag: int, is_recovered: bool
+    ) -> None:
         outcome = self.pending.get(txid)
         if outcome is None:
-            outcome = self.pending[txid] = _PendingDelivery(txid, verdict, client_tag)
-            self._queue_in_order(outcome)
+            outcome = _PendingDelivery(txid, verdict, client_tag, self._timers.time(), is_recovered)
+            self.pending[txid] = outcome
+            self._enqueue(outcome)
             if len(self.pending) > self._bounds.deliveries_pending_max:
                 self._drop_oldest()
+        elif outcome.is_waiting:
+            self._enqueue(outcome)
         if on_acknowledged is not None:
             outcome.on_acknowledged += (on_acknowledged,)
         self._send_ready()
 
-    def _queue_in_order(self, outcome: _PendingDelivery, polls: int = 0) -> None:
-        """Queue a new outcome, or check again later if it must wait for the undo of a later step."""
-        if self._delivery.replica.ledger[Sagas].find_awaited_step(outcome.txid, self._name) is None:
-            self.waiting_undos.discard(outcome)
-            outcome.timer = None
-            self._ready.add(outcome.client_tag, outcome)
-        else:
-            self.waiting_undos.add(outcome)
-            delay_ms = backoff(polls, _UNDO_POLL_MS_MIN, _UNDO_POLL_MS_MAX)
-            outcome.timer = self._timers.call_after(delay_ms, partial(self._poll_order, outcome, polls + 1))
-
-    def _poll_order(self, outcome: _PendingDelivery, polls: int) -> None:
-        if self._is_acknowledged(outcome) or self._is_forgotten(outcome.txid):
-            self._complete_delivery(outcome)
-        else:
-            self._queue_in_order(outcome, polls)
-            self._send_ready()
-
-    def on_participant_connected(self) -> None:
+    def retry_now(self, txids: Sequence[TxId] = ()) -> None:
+        """End the backoffs and the pauses. The outcomes of ``txids`` do not wait for any others either."""
         for outcome in self.pending.values():
-            if outcome.session is None and outcome.timer is not None and outcome not in self.waiting_undos:
+            if outcome.session is None and outcome.timer is not None:
                 self._timers.cancel(outcome.timer)
-                self._make_ready(outcome)
+                self._enqueue(outcome)
+        for txid in txids:
+            chosen = self.pending.get(txid)
+            if chosen is not None and chosen.queue is not None and chosen.queue.remove(chosen):
+                self._ready.add(chosen.client_tag, chosen)
+        if not txids:
+            self._retries.resume()
+            self._stuck.resume()
+        self._send_ready()
+
+    def on_outage_ended(self) -> None:
+        """End the pauses, but only once. The failing outcome may have caused the outage, and would cause the next."""
+        self._retries.resume_on_trial(self._timers.time())
+        self._stuck.resume_on_trial(self._timers.time())
+        self._send_ready()
+
+    # -- waiting --------------------------------------------------------------------------------------------------
+
+    def _enqueue(self, outcome: _PendingDelivery) -> None:
+        """Queue the outcome for its next attempt, unless it must wait for the undo of a later step."""
+        outcome.timer = None
+        if outcome.is_waiting:
+            outcome.is_waiting = False
+            self._waiting -= 1
+        if self._delivery.replica.ledger[Sagas].find_awaited_step(outcome.txid, self._name) is not None:
+            self._wait_for_ledger(outcome)
+        elif outcome.failures or outcome.is_recovered:
+            is_stuck = outcome.failures > 1 and outcome.cost_s >= _STUCK_S and not outcome.is_damaged
+            outcome.queue = self._stuck if is_stuck else self._retries
+            outcome.queue.add(outcome, outcome.failures)
+            self._watch_ledger(outcome)
+        else:
+            self._ready.add(outcome.client_tag, outcome)
+
+    def _retry(self, outcome: _PendingDelivery) -> None:
+        self._enqueue(outcome)
+        self._send_ready()
+
+    def _wait_for_ledger(self, outcome: _PendingDelivery) -> None:
+        outcome.is_waiting = True
+        self._waiting += 1
+        self._watch_ledger(outcome)
+
+    def _watch_ledger(self, outcome: _PendingDelivery) -> None:
+        self._delivery.watch.add(outcome.txid, self._name, partial(self._on_ledger_change, outcome))
+
+    def _on_ledger_change(self, outcome: _PendingDelivery) -> None:
+        if outcome.session is not None or self.pending.get(outcome.txid) is not outcome:
+            return
+        if self._is_acknowledged(outcome) or (outcome.is_waiting and self._is_forgotten(outcome.txid)):
+            self._complete_delivery(outcome)
+        elif outcome.is_waiting:
+            self._enqueue(outcome)
         self._send_ready()
 
     # -- sending --------------------------------------------------------------------------------------------------
 
     def _send_ready(self) -> None:
-        in_flight_max = self._bounds.deliveries_in_flight_max
-        while self.in_flight < in_flight_max:
-            may_retry = self._retries.count and 2 * len(self._retries_in_flight) < in_flight_max
-            queue = self._retries if may_retry else self._ready
-            if not queue.count:
+        while self.in_flight < self._bounds.deliveries_in_flight_max:
+            queue = self._find_due_queue() if self._retries.count or self._stuck.count else None
+            if queue is None and not self._ready.count:
                 return
             session = self._delivery.sessions.pick(self._name, for_outcome=True)
             if session is None:
                 return
-            outcome = queue.pop()
-            if self.pending.get(outcome.txid) is not outcome:
+            outcome = self._ready.pop() if queue is None else queue.pop()
+            if self.pending.get(outcome.txid) is not outcome or (queue is not None and self._end_retries(outcome)):
                 continue
-            if outcome.failures and self._is_acknowledged(outcome):
-                self._complete_delivery(outcome)
-            elif self._route(outcome):
-                self._send(outcome, outcome.voter or session)
+            if self._route(outcome):
+                self._send(outcome, session if outcome.voter is None else outcome.voter.session)
             else:
-                self._delivery.voters.search(self._name, outcome.txid, partial(self._on_voter, outcome))
+                on_voter = partial(self._on_voter, outcome)
+                is_aborted = outcome.verdict is Verdict.ABORT
+                self._delivery.voters.search(self._name, outcome.txid, on_voter, is_aborted=is_aborted)
+
+    def _find_due_queue(self) -> RetryQueue[_PendingDelivery] | None:
+        """Return a retry queue whose next outcome is due. Otherwise, set a timer for the end of a pause."""
+        now = self._timers.time()
+        queues = [queue for queue in (self._retries, self._stuck) if queue.count]
+        if due := next((queue for queue in queues if queue.is_due(now)), None):
+            return due
+        self._timers.cancel(self._pause_timer)
+        if pauses := [queue.paused_until for queue in queues if queue.paused_until > now]:
+            self._pause_timer = self._timers.call_at(min(pauses), self._send_ready)
+        return None
+
+    def _end_retries(self, outcome: _PendingDelivery) -> bool:
+        """Stop retrying the outcome if it is finished, or if that is another party's work. Return whether it is."""
+        delivery = self._delivery
+        if self._is_acknowledged(outcome):
+            self._complete_delivery(outcome)
+            return True
+        if delivery.is_awaited(outcome.txid, self._name):
+            has_leader_begun = self._timers.time() > outcome.added_at + self._bounds.redrive_every_ms / 1000
+            is_handed_over = has_leader_begun and delivery.is_left_to_leader(self._name)
+        else:  # the instance whose function has failed queries it again
+            is_handed_over = outcome.cost_s > 0 and not outcome.on_acknowledged
+        if is_handed_over and outcome.on_acknowledged:
+            self._leave_queue(outcome)
+            self._wait_for_ledger(outcome)
+        elif is_handed_over:
+            self._remove_pending(outcome)
+        return is_handed_over
 
     def _route(self, outcome: _PendingDelivery) -> bool:
         """Set the next attempt's voter, or None if any instance may get it. Return False if that needs a search."""
@@ -314,72 +452,66 @@ class _DeliveryQueue:
         if outcome.is_voter_lost:
             outcome.voter = None
             return True
-        if was_searched and (outcome.voter is None or outcome.voter.keeps_branches):
+        if was_searched and (outcome.voter is None or outcome.voter.session.keeps_branches):
             return True
         voters = self._delivery.voters
         outcome.voter = voters.take_recorded(self._name, outcome.txid)
         return outcome.voter is not None or not voters.needs_search(self._name)
 
-    def _on_voter(self, outcome: _PendingDelivery, voter: ParticipantSession | None) -> None:
+    def _on_voter(self, outcome: _PendingDelivery, voter: Voter | None) -> None:
         outcome.voter = voter
         outcome.is_searched = True
-        (self._retries if outcome.failures else self._ready).add(outcome.client_tag, outcome)
+        self._ready.add(outcome.client_tag, outcome)
         self._send_ready()
 
     def _send(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
         self.in_flight += 1
-        if outcome.failures:
-            self._retries_in_flight.add(outcome)
         outcome.session = session
         outcome.asked_at = self._timers.time()
-        if session is outcome.voter:  # the time for which it has left the prepare unanswered counts too
-            outcome.asked_at = session.open_prepares.get(outcome.txid, outcome.asked_at)
         outcome.attempt += 1
-        answer_s = self._bounds.delivery_answer_ms / 1000
-        timeout_at = outcome.asked_at + (answer_s if outcome.voter is None else answer_s / 2)
-        outcome.timer = self._timers.call_at(timeout_at, partial(self._on_timeout, outcome))
+        # The time for which the instance has left the prepare unanswered counts too.
+        since = session.open_prepares.get(outcome.txid, outcome.asked_at)
+        check_at = since + self._bounds.delivery_answer_ms / 2000
+        outcome.timer = self._timers.call_at(check_at, partial(self._check_instance, outcome, session, since))
         events = self._delivery.events
         if events.transactions_wanted:
             events.emit(Delivering(outcome.txid, self._name, outcome.verdict))
-        session.endpoint.finish(
-            outcome.txid, outcome.verdict, partial(self._on_response, session, outcome, outcome.attempt)
-        )
+        on_response = partial(self._on_response, session, outcome, outcome.attempt)
+        is_conditional = outcome.voter is not None and outcome.voter.is_conditional
+        session.endpoint.finish(outcome.txid, outcome.verdict, on_response, is_conditional)
 
-    def _on_timeout(self, outcome: _PendingDelivery) -> None:
-        """Handle a response timeout by sending the outcome to another instance, if there is one.
+    def _check_instance(self, outcome: _PendingDelivery, session: ParticipantSession, since: float) -> None:
+        """Check on an instance that has not responded. If it answers a probe, it has a backlog or a slow function."""
+        now = self._timers.time()
+        answer_s = self._bounds.delivery_answer_ms / 1000
+        silent_at = max(since, session.responsive_at, session.probed_at) + answer_s
+        lost_at = min(silent_at, since + limits.VOTER_WAIT_MS / 1000)
+        if now < lost_at and not session.has_outage:
+            session.probe(self._timers.time)
+            check_at = min(lost_at, now + answer_s / 2)
+            outcome.timer = self._timers.call_at(check_at, partial(self._check_instance, outcome, session, since))
+        else:
+            session.is_silent = now >= silent_at
+            self._on_timeout(outcome, session)
 
-        A voter that answers a probe only has a backlog or a slow function, so it gets more time.
-        """
-        if (voter := outcome.voter) is not None:
-            now = self._timers.time()
-            answer_s = self._bounds.delivery_answer_ms / 1000
-            silent_at = max(outcome.asked_at, voter.responsive_at, voter.probed_at) + answer_s
-            lost_at = min(silent_at, outcome.asked_at + limits.VOTER_WAIT_MS / 1000)
-            if now < lost_at and not voter.has_outage:
-                voter.endpoint.request_vote_ages([], partial(self._on_probe_answered, voter))
-                check_at = min(lost_at, now + answer_s / 2)
-                outcome.timer = self._timers.call_at(check_at, partial(self._on_timeout, outcome))
-                return
-            voter.is_silent = now >= silent_at
-        other = self._delivery.sessions.pick(self._name, but=outcome.session, for_outcome=True)
-        if other is None or (other.has_outage and outcome.session is not None and not outcome.session.has_outage):
-            outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
-            return
-        self._end_attempt(outcome)
-        outcome.failures += 1
-        outcome.is_voter_lost |= outcome.voter is not None
-        outcome.voter = None
-        self._send(outcome, other)
-
-    def _on_probe_answered(self, voter: ParticipantSession, ages: object) -> None:
-        voter.probed_at = self._timers.time()
-
-    def _make_ready(self, outcome: _PendingDelivery) -> None:
-        outcome.timer = None
-        self._retries.add(outcome.client_tag, outcome)
-
-    def _retry(self, outcome: _PendingDelivery) -> None:
-        self._make_ready(outcome)
+    def _on_timeout(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
+        """Send the outcome to another instance, if there is one. After a second slow attempt, that is paced."""
+        other = self._delivery.sessions.pick(self._name, but=session, for_outcome=True)
+        if other is None or (other.has_outage and not session.has_outage):
+            if outcome.queue is not None and outcome.queue.release(outcome):
+                self._pause_retries(outcome.queue, 0.0 if session.is_silent else self._timers.time() - outcome.asked_at)
+            outcome.timer = self._timers.call_after(
+                self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome, session)
+            )
+        elif outcome.is_voter_lost and not session.is_silent:
+            self._end_attempt(outcome)
+            self._back_off(outcome, self._timers.time() - outcome.asked_at)
+        else:
+            self._end_attempt(outcome)
+            outcome.failures += 1
+            outcome.is_voter_lost = True
+            outcome.voter = None
+            self._send(outcome, other)
         self._send_ready()
 
     # -- answers --------------------------------------------------------------------------------------------------
@@ -391,6 +523,8 @@ class _DeliveryQueue:
         session.is_silent = False
         if failure is None:
             session.failed_outcomes.end()
+        elif failure.code == NOT_VOTER:
+            pass
         elif outcome.failures:
             session.failed_outcomes.add_repeat(now)
         elif not _is_damage(outcome.verdict, failure):
@@ -403,37 +537,66 @@ class _DeliveryQueue:
                 events.emit(Acknowledged(outcome.txid, self._name))
             self._delivery.completion.add_participant_commit(outcome.txid, self._name, session.identity)
             self._delivery.completion.add(outcome.txid, self._name)
+            if outcome.queue is not None:
+                outcome.queue.record_success()
             self._complete_delivery(outcome)
         elif attempt == outcome.attempt and outcome.session is not None:
-            if (outcome.verdict, failure.code) == _ABORT_AFTER_COMMIT and self._is_forgotten(outcome.txid):
-                self._complete_delivery(outcome)
-            else:
-                self._end_attempt(outcome)
-                self._on_failure(outcome, failure)
+            self._end_attempt(outcome)
+            self._on_failure(outcome, failure)
         self._send_ready()
 
     def _on_failure(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
-        outcome.failures += 1
-        if _is_damage(outcome.verdict, error):
+        if error.code == NOT_VOTER:
+            self._ready.add(outcome.client_tag, outcome)
+        elif (outcome.verdict, error.code) == _ABORT_AFTER_COMMIT and self._is_forgotten(outcome.txid):
+            self._complete_delivery(outcome)
+        elif _is_damage(outcome.verdict, error):
             self._record_damage(outcome, error)
-            backoff_ms: float = self._bounds.damage_retry_ms
+            if outcome.queue is not None:  # no function has run, so the queue need not pause
+                outcome.queue.record_success()
+            self._schedule_retry(outcome, self._bounds.damage_retry_ms)
         else:
-            events = self._delivery.events
-            if events.transactions_wanted:
-                events.emit(Postponed(outcome.txid, self._name, sanitize(error.message)))
-            bounds = self._bounds
-            backoff_ms = backoff(outcome.failures - 1, bounds.delivery_retry_ms_min, bounds.delivery_retry_ms_max)
-            if error.code == "internal" and outcome.failures == 1:
-                self._delivery.log.warning(
-                    "participant %s failed to %s %s: %s; the node tries again. %s",
-                    self._name,
-                    _VERB_BY_VERDICT[outcome.verdict],
-                    outcome.txid,
-                    error.message,
-                    FAILING_OUTCOME_ADVICE,
-                )
-        jittered = backoff_ms * (0.5 + self._delivery.env.rng.random() / 2)
-        outcome.timer = self._timers.call_after(jittered, partial(self._retry, outcome))
+            self._report_postponed(outcome, error)
+            has_run = error.code == codes.INTERNAL
+            self._back_off(outcome, self._timers.time() - outcome.asked_at if has_run else None)
+
+    def _report_postponed(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
+        events = self._delivery.events
+        if events.transactions_wanted:
+            events.emit(Postponed(outcome.txid, self._name, sanitize(error.message)))
+        if error.code == codes.INTERNAL and not outcome.failures:
+            self._delivery.log.warning(
+                "participant %s failed to %s %s: %s; the node tries again. %s",
+                self._name,
+                _VERB_BY_VERDICT[outcome.verdict],
+                outcome.txid,
+                error.message,
+                FAILING_OUTCOME_ADVICE,
+            )
+
+    def _back_off(self, outcome: _PendingDelivery, cost_s: float | None) -> None:
+        """Schedule the next attempt. ``cost_s`` is None if the last one has not occupied the participant."""
+        first_ms = self._bounds.delivery_retry_ms_min
+        most_ms = self._bounds.delivery_retry_ms_max
+        delay_ms: float = backoff(outcome.failures, first_ms, most_ms)
+        if cost_s is not None:
+            outcome.cost_s += max(cost_s, first_ms / 1000)
+            delay_ms = max(delay_ms, min(2000 * cost_s, most_ms))  # the requests that have waited go first
+        if outcome.queue is not None:
+            self._pause_retries(outcome.queue, cost_s or 0.0)
+        self._schedule_retry(outcome, delay_ms)
+
+    def _pause_retries(self, queue: RetryQueue[_PendingDelivery], cost_s: float) -> None:
+        """Record a failed attempt of ``queue``. Stuck outcomes get only the time that the other retries leave."""
+        queue.record_failure(self._timers.time(), cost_s)
+        if queue is not self._stuck:
+            self._stuck.record_failure(self._timers.time(), cost_s)
+
+    def _schedule_retry(self, outcome: _PendingDelivery, delay_ms: float) -> None:
+        outcome.failures += 1
+        self._leave_queue(outcome)
+        jittered_ms = delay_ms * (0.5 + self._delivery.env.rng.random() / 2)
+        outcome.timer = self._timers.call_after(jittered_ms, partial(self._retry, outcome))
 
     def _record_damage(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         what = f"told to {_VERB_BY_VERDICT[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
@@ -441,7 +604,7 @@ class _DeliveryQueue:
             what = LOSS_CODE + what
         if not outcome.is_damaged:
             outcome.is_damaged = True
-            self.damaged += 1
+            self._damaged += 1
             if self._delivery.events.transactions_wanted:
                 self._delivery.events.emit(Damaged(outcome.txid, self._name, what))
             self._delivery.log.critical(
@@ -487,7 +650,12 @@ class _DeliveryQueue:
         outcome.session = None
         outcome.timer = None
         self.in_flight -= 1
-        self._retries_in_flight.discard(outcome)
+
+    def _leave_queue(self, outcome: _PendingDelivery) -> None:
+        if outcome.queue is not None:
+            outcome.queue.remove(outcome)
+            outcome.queue.release(outcome)
+            outcome.queue = None
 
     def _complete_delivery(self, outcome: _PendingDelivery) -> None:
         self._remove_pending(outcome)
@@ -506,5 +674,7 @@ class _DeliveryQueue:
 
     def _remove_pending(self, outcome: _PendingDelivery) -> None:
         del self.pending[outcome.txid]
-        self.damaged -= outcome.is_damaged
-        self.waiting_undos.discard(outcome)
+        self._damaged -= outcome.is_damaged
+        self._waiting -= outcome.is_waiting
+        self._leave_queue(outcome)
+        self._delivery.watch.discard(outcome.txid, self._name)

@@ -151,6 +151,9 @@ class Participant(abc.ABC):
     _can_return_payloads = False
     """Whether the participant implements ``_read_for_operator``."""
 
+    _reports_repeats = False
+    """Whether ``prepare`` always returns a RepeatedVote for a branch that was already prepared."""
+
     _calls_service = False
     """Whether the participant is a RemoteStep, whose effects are outside its own store."""
 

@@ -88,6 +88,7 @@ class ClusterPart(Participant):
     def __init__(self, whole: SeveralClusters, name: str, is_first: bool, owners: dict[int, ClusterPart]) -> None:
         self._whole = whole
         self._can_return_payloads = whole._can_return_payloads
+        self._reports_repeats = whole._reports_repeats
         self._calls_service = whole._calls_service
         self._name = name
         self._is_first = is_first

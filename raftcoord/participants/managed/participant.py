@@ -144,6 +144,7 @@ class ManagedParticipant(SeveralClusters):
     _first_parameter: ClassVar = "connection"
     _always_passes_result: ClassVar = False
     _can_return_payloads = True
+    _reports_repeats = True
 
     payload: ClassVar[type | None] = None
     """The payload class: a dataclass, pydantic model or msgspec Struct. An invalid payload gets a no vote.

@@ -79,6 +79,7 @@ class _InDoubtBranch:
     open: bool = False
     runs: bool = False
     is_listed: bool = False
+    was_attempted: bool = False
     failed_at: float = math.inf
     last_error: str = ""
 
@@ -199,10 +200,16 @@ class InDoubtBranches:
             branch.runs = False
             branch.resolve_at = now
 
-    def record_failure(self, txid: TxId, error: str, now: float) -> None:
+    def record_failure(self, txid: TxId, error: str, now: float, *, was_attempted: bool = False) -> None:
         """Record why the branch cannot be finished."""
         if (branch := self._doubts.get(txid)) is not None:
-            branch.failed_at, branch.last_error = min(branch.failed_at, now), error
+            branch.failed_at = min(branch.failed_at, now)
+            branch.last_error = error
+            branch.was_attempted |= was_attempted
+
+    def has_failed(self, txid: TxId) -> bool:
+        """Return whether the participant has failed to apply the branch's outcome."""
+        return self._doubts[txid].was_attempted
 
     def overdue_errors(self, now: float) -> dict[TxId, str]:
         """Return the last error of each overdue branch, keyed by txid.

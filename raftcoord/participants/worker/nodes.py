@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,7 +21,6 @@ from raftcoord.rpc.connection import Connection
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
-from raftcoord.types import TxId
 
 _log = logging.getLogger("raftcoord.participants")
 
@@ -53,6 +52,8 @@ class NodeLinks:
             self._hello["cluster_name"] = instance.cluster_name
         if instance.participant._calls_service:
             self._hello[voters.CALLS_SERVICE] = "1"
+        if instance.participant._reports_repeats:
+            self._hello[voters.REPORTS_REPEATS] = "1"
         self._configured = [
             self._new_link(each if isinstance(each, NodeAddress) else NodeAddress(each.host, each.port))
             for each in addresses
@@ -61,6 +62,8 @@ class NodeLinks:
         self._members = RosterCache(allow_remote)
         self._learned: dict[NodeAddress, WorkerLink] = {}
         self._disconnected_at = -math.inf
+        self.others = 0
+        """The number of other instances, according to the nodes that reported it last."""
 
     def _new_link(self, endpoint: NodeAddress) -> WorkerLink:
         tls = None if self._keyring is None else self._keyring.dialer()
@@ -92,18 +95,22 @@ class NodeLinks:
     def list_connections(self) -> list[Connection]:
         return [conn for link in self._links if (conn := link.conn) is not None]
 
-    def list_reports_of_others(self) -> list[bool]:
-        """Return whether another instance is connected, according to each connected node that has reported it."""
-        return [link.has_others for link in self._links if link.conn is not None and link.has_others is not None]
+    def update_others(self) -> None:
+        reported = [link.others for link in self._links if link.conn is not None and link.others is not None]
+        self.others = max(reported, default=self.others)
+        self._agenda.wake()  # a stop may wait for this
 
-    def notify_all(self, method: str, txids: Sequence[TxId] = ()) -> None:
+    def on_connections_changed(self) -> None:
+        """Send the names of the connected nodes to each of them, so that they can leave retries to the leader."""
+        self.update_others()
+        names = [link.node for link in self._links if link.conn is not None]
         for link in self._links:
-            link.notify(method, txids)
+            if link.checks_voters:
+                link.notify(voters.NODES, *names)
 
-    def notify(self, conn: Connection | None, method: str, txids: Sequence[TxId]) -> None:
+    def notify_all(self, method: str) -> None:
         for link in self._links:
-            if link.conn is conn:
-                link.notify(method, txids)
+            link.notify(method)
 
     def send_to_all[R: tuple[Any, ...]](self, operation: Operation[R, None], request: R) -> None:
         """Send an informational request to every connected node, ignoring responses and failures."""

@@ -1,4 +1,8 @@
-"""Queries the nodes for overdue outcomes, and again for those that could not be applied. in_doubt.py decides when."""
+"""Queries the nodes for overdue outcomes, and again for those that could not be applied. in_doubt.py decides when.
+
+A node delivers and retries an outcome that the ledger awaits. The instance receives any other in the response, and
+paces its retries as the node does (node/transactions/retry_queue.py).
+"""
 
 import logging
 from concurrent.futures import Executor
@@ -17,9 +21,8 @@ from raftcoord.api.operations import (
     ResolveBranchRequest,
 )
 from raftcoord.core.outcome_queries import FORGOTTEN_CODE, PROGRAM_CODE
-from raftcoord.core.participant import AWAITS_LATER_STEP, FAILING_OUTCOME_ADVICE
+from raftcoord.core.participant import AWAITS_LATER_STEP, FAILING_OUTCOME_ADVICE, IS_DELIVERED
 from raftcoord.participants.interface import Abort, Commit, Reply
-from raftcoord.participants.interface.outages import DatabaseBusy
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.health import StoreHealth
 from raftcoord.participants.worker.in_doubt import InDoubtBranches
@@ -34,6 +37,9 @@ from raftcoord.types import State, TxId, TxnStatus
 _log = logging.getLogger("raftcoord.participants")
 
 _RESOLVE_TIMEOUT_MS: Final = 3_000
+
+_WITHHELD_QUERIES_PER_S: Final = 20
+"""The rate of queries for outcomes that a node withholds. Each instance tracks all stuck branches."""
 
 
 class OutcomeQueries:
@@ -56,6 +62,9 @@ class OutcomeQueries:
         self._health = health
         self._forgotten: list[TxId] = []
         """The branches to cancel once a check has found that the store has lost no commits."""
+        self._retry: tuple[TxId, float] | None = None
+        """The branch whose outcome this instance is trying again, and the start of that attempt."""
+        self._paused_until = 0.0
         self._log_postponed = RateLimitedLogger(_log, loop_time)
 
     def on_disconnect(self, conn: Connection) -> None:
@@ -94,7 +103,11 @@ class OutcomeQueries:
                 note(txid, conn, loop_time())
             if error is not None and error.detail.get(AWAITS_LATER_STEP):  # `raftcoord status` then shows the reason
                 self._doubts.record_failure(txid, error.message, loop_time())
-            self._handle_status(txid, status)
+            if error is not None and (error.detail.get(AWAITS_LATER_STEP) or error.detail.get(IS_DELIVERED)):
+                self._doubts.retry(txid, loop_time(), len(self._doubts) / _WITHHELD_QUERIES_PER_S)
+                self.schedule()
+            else:
+                self._handle_status(txid, status)
 
         conn.call(operation.methods[Role.PARTICIPANT], operation.encode(request), on_reply)
 
@@ -116,13 +129,42 @@ class OutcomeQueries:
         if is_forgotten and self._health.detects_losses():
             self._forgotten.append(txid)
             self._agenda.request("history")
-        elif state in (State.COMMITTED, State.ABORTED) and self._requests.has_room():
+        elif state in (State.COMMITTED, State.ABORTED) and self._begin_attempt(txid):
             _log.info("participant %s: a node reports that transaction %s is %s", label, txid, state)
             outcome = Commit(txid) if state is State.COMMITTED else Abort(txid)
             self._requests.add_queried(outcome, is_forgotten=is_forgotten)
         else:
             self._doubts.retry(txid, loop_time(), delay_s)
             self.schedule()
+
+    def _begin_attempt(self, txid: TxId) -> bool:
+        """Return whether the outcome may be queued now. Those that have failed are tried one at a time."""
+        if not self._requests.has_room():
+            return False
+        if self._doubts.has_failed(txid):
+            now = loop_time()
+            if now < self._paused_until:
+                return False
+            self._retry = (txid, now)
+            self._paused_until = now + limits.VOTER_WAIT_MS / 1000  # in case that the attempt hangs
+        return True
+
+    def on_applied(self, txid: TxId) -> None:
+        """Record that the participant has applied an outcome from a query."""
+        if self._retry is not None and self._retry[0] == txid:
+            self.end_pause()
+
+    def end_pause(self) -> None:
+        self._retry = None
+        self._paused_until = 0.0
+
+    def _pause_after(self, txid: TxId) -> None:
+        """Pause if a retry has failed. The other instances retry too, so each gets a part of the time."""
+        if self._retry is not None and self._retry[0] == txid:
+            now = loop_time()
+            cost_s = 0.0 if self._health.is_in_outage() else now - self._retry[1]
+            self._retry = None
+            self._paused_until = now + limits.RETRY_PAUSE_FACTOR * cost_s * (1 + self._nodes.others)
 
     async def check_history(self, executor: Executor) -> None:
         """Check that the store has lost no commits, and only then cancel the forgotten branches.
@@ -133,7 +175,7 @@ class OutcomeQueries:
         forgotten, self._forgotten = self._forgotten, []
         is_intact = await self._health.verify_history(executor)
         for txid in forgotten:
-            if is_intact and txid in self._doubts and self._requests.has_room():
+            if is_intact and txid in self._doubts and self._begin_attempt(txid):
                 self._requests.add_queried(Abort(txid), is_forgotten=True)
             else:
                 self._doubts.retry(txid, loop_time())
@@ -141,7 +183,7 @@ class OutcomeQueries:
 
     def postpone(self, txid: TxId, error: Reply, *, was_queried: bool) -> None:
         """Log and report that the participant could not apply an outcome, and query it again later."""
-        self._doubts.record_failure(txid, str(error), loop_time())
+        self._doubts.record_failure(txid, str(error), loop_time(), was_attempted=True)
         if not self._health.describe_trouble():
             self._log_postponed.warning(
                 "participant %s could not finish transaction %s yet: %s. %s",
@@ -152,8 +194,8 @@ class OutcomeQueries:
             )
         if was_queried:  # otherwise the node gets the error as the reply
             self._report_postponed(txid, sanitize_error(error))
-        delay_s = self._instance.bounds.locked_retry_s if isinstance(error, DatabaseBusy) else 0.0
-        self._doubts.retry(txid, loop_time(), delay_s)
+            self._pause_after(txid)
+        self._doubts.retry(txid, loop_time())
 
     def _report_postponed(self, txid: TxId, why: str) -> None:
         """Report to a node that an outcome could not be applied, so that the cluster's status shows it."""

@@ -97,7 +97,7 @@ class ReplySender:
             case Prepare(), _ if kind in (VoteKind.NO, VoteKind.READ_ONLY):
                 self._requests.forget_client(txid)
             case Prepare(), _:
-                self._votes.add(txid, reply, conn, was_in_doubt=txid in self._doubts)
+                self._votes.add(txid, reply)
                 self._inspector.remember(request, reply)
                 left_ms = request.deadline_ms - self._instance.env.wall_ms()
                 # Clamped, because the wall clock may have been changed.
@@ -115,6 +115,8 @@ class ReplySender:
                     tally.outcomes[Verdict.COMMIT if isinstance(request, Commit) else Verdict.ABORT] += 1
                 self._drop_branch(txid)
                 self._requests.forget_client(txid)
+                if conn is None:
+                    self._queries.on_applied(txid)
                 if conn is None and isinstance(request, Abort):
                     self._nodes.send_to_all(UNDONE, UndoneBranch(txid, self._instance.name))
             case _, (NotPrepared() | AlreadyCommitted()) as error:

@@ -96,7 +96,9 @@ class RequestQueue:
         while self._waiting and len(batch) < _BATCH_MAX:
             incoming = self._waiting.popleft()
             is_closed = incoming.conn is not None and incoming.conn.closed
-            if not (is_closed and isinstance(incoming.request, Prepare)):  # that vote could not count
+            if is_closed and isinstance(incoming.request, Prepare):  # that vote could not count
+                incoming.return_to_node(self._instance.name)
+            else:
                 self._running[id(incoming.request)] = incoming
                 batch.append(incoming.request)
         self._watch_oldest()

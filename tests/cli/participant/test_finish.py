@@ -1,4 +1,4 @@
-"""``participant finish`` releases a held branch through a running instance."""
+"""``participant finish`` releases a held branch through a running instance, and ``participant retry`` retries one."""
 
 import threading
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import TxId, testing
+from raftcoord import TxId, limits, testing
 from raftcoord.api.messages import inspection as messages
 from raftcoord.client.transport import failover
 from raftcoord.core.participant import release_command
@@ -100,6 +100,27 @@ def test_each_choice_reaches_the_participant_and_the_audit_log_once(cluster: One
         (f"held branch shop of {second} released to be called again", "ann", "order 4711"),
     ]
     until(lambda: not shop.txids, "both branches are finished")
+
+
+@pytest.mark.parametrize("names_it", [True, False])
+def test_retry_ends_the_pause(cluster: OneNodeCluster, monkeypatch: pytest.MonkeyPatch, names_it: bool) -> None:
+    class Failing(Holding):
+        failures = 0
+
+        def commit(self, txid: TxId) -> None:
+            self.failures += txid not in self.releases
+            super().commit(txid)
+
+    monkeypatch.setattr(limits, "RETRY_PAUSE_FACTOR", 10**9)
+    assert "no instance of participant shop is connected" in run("participant", "retry", "shop", code=5).output
+    cluster.serve(shop := Failing(), "shop")
+    txid = submit(cluster)
+    until(lambda: shop.failures == 4, "the retries pause")
+    shop.releases[txid] = True
+
+    assert "not a txid" in run("participant", "retry", "shop", "4711", code=2).output
+    assert read("participant", "retry", "shop", *[str(txid)] * names_it) == {"participant": "shop", "pending": 1}
+    until(lambda: not shop.txids, "the branch is finished")
 
 
 def test_refused_command_changes_nothing(cluster: OneNodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

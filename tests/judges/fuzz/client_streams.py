@@ -61,6 +61,7 @@ good_requests = st.one_of(
     _asked("report_loss", branch_names, txid_lists, txid_lists),
     _asked("latest_commits", branch_names),
     _asked("finish_branch", txids, branch_names, st.sampled_from([0, 1]), st.just("ops"), st.just("checked")),
+    _asked("retry_outcomes", branch_names, st.lists(txids, max_size=2)),
     _asked("release_held", branch_names, txids, st.booleans(), st.just("ops"), st.just("checked")),
     _asked("list_prepared", branch_names, st.integers(0, 1), st.none() | txids),
     _asked("read_prepared", branch_names, txid_lists, st.integers(0, 1)),

@@ -104,7 +104,7 @@ refusals = st.builds(
 )
 hello = st.fixed_dictionaries(
     {"node": st.just("n1"), "cluster": st.just(CLUSTER), "cluster_name": st.just("demo")},
-    optional={voters.TRACKS_VOTERS: st.just(True)},
+    optional={voters.CHECKS_VOTERS: st.just(True)},
 )
 hellos = st.one_of(hello, hello, hello, altered(hello, ints | values, 1), refusals)
 hellos = hellos.map(lambda said: said if isinstance(said, (dict, RpcError)) else {"node": said})
@@ -208,7 +208,7 @@ class AnyNode:
             conn.reply(request_id, said)
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        assert method in (voters.OPEN_VOTES, voters.MAY_BE_REPEATS, voters.STOPS)
+        assert method in (voters.NODES, voters.STOPS)
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         self.conns.remove(conn)
@@ -332,7 +332,9 @@ asked = st.one_of(
     st.tuples(st.sampled_from([voters.VOTE_AGES, inspection.READ_METHOD]), st.lists(txids, max_size=2)),
     st.tuples(st.just(inspection.LIST_METHOD), st.tuples(st.none() | txids).map(list)),
     st.tuples(st.just(inspection.RELEASE_METHOD), st.tuples(txids, st.booleans()).map(list)),
-    st.tuples(st.just(voters.HAS_OTHERS), st.tuples(st.booleans()).map(list)),
+    st.tuples(st.just(voters.OTHERS), st.tuples(ints).map(list)),
+    st.tuples(st.sampled_from([voters.ABORTED, voters.RETRY]), st.lists(txids, max_size=2)),
+    st.tuples(st.sampled_from(["commit", "abort"]), st.tuples(txids, st.just(True)).map(list)),
     st.tuples(
         st.just(STORE_STATE),
         st.tuples(ints, st.booleans(), st.lists(txids, max_size=2), st.lists(txids, max_size=2)).map(list),
@@ -374,14 +376,15 @@ def test_worker_handles_arbitrary_node_messages(
 
 
 async def check_reply(conn: Connection, method: str, params: list[Any]) -> None:
-    if method in (STORE_STATE, voters.HAS_OTHERS):
+    if method in (STORE_STATE, voters.OTHERS, voters.ABORTED, voters.RETRY):
         conn.notify(method, params)
         await asyncio.sleep(1)
         return
     (reply,) = await asyncio.gather(conn.request(method, params), return_exceptions=True)
     if isinstance(reply, RpcError):
         event(f"{method[:8]}: {reply.code}")
-        assert reply.code in (codes.BAD_REQUEST, codes.CONNECTION_LOST, "not_prepared", "already_committed")
+        refusals = ("not_prepared", "already_committed", voters.NOT_VOTER)
+        assert reply.code in (codes.BAD_REQUEST, codes.CONNECTION_LOST, *refusals)
     elif method in (inspection.LIST_METHOD, inspection.READ_METHOD, inspection.RELEASE_METHOD):
         assert isinstance(reply, dict)
     elif method == voters.VOTE_AGES:

@@ -41,9 +41,7 @@ branch_requests = st.one_of(
     _asked("report_loss", branch_names | values, txid_lists | values),
     st.tuples(st.sampled_from(["status", "resolve", "decide"]) | texts, st.lists(values, max_size=4)),
 )
-notifications = st.tuples(
-    st.sampled_from([voters.OPEN_VOTES, voters.MAY_BE_REPEATS, voters.STOPS]), txid_lists | st.lists(values, max_size=2)
-)
+notifications = st.tuples(st.sampled_from([voters.NODES, voters.STOPS]), txid_lists | st.lists(values, max_size=2))
 votes = st.sampled_from([[1, ""], [1, ""], [2, ""], [0, "sold out", "voted-no", None]])
 refusals = st.builds(
     RpcError,
@@ -88,7 +86,7 @@ class Branch(End):
             conn.reply(request_id, answer)
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        assert method in (STORE_STATE, voters.HAS_OTHERS)
+        assert method in (STORE_STATE, voters.OTHERS, voters.ABORTED, voters.RETRY)
 
 
 async def definite(asked: asyncio.Future[Any]) -> Any:

@@ -43,7 +43,7 @@ class Instance:
         self._free_at = max(self._free_at, loop.time()) + (0.001 if self.is_broken else self.takes_s)
         loop.call_at(self._free_at, respond)
 
-    def notify_has_others(self, has_others: bool) -> None:
+    def notify(self, method: str, params: list[Any]) -> None:
         pass
 
 

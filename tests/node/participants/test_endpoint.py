@@ -31,12 +31,12 @@ class InProcessEndpoint:
         self.heard.append((txid, payload))
         asyncio.get_running_loop().call_soon(voted, self.vote)
 
-    def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished) -> None:
+    def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished, is_conditional: bool) -> None:
         self.heard.append((txid, verdict))
         asyncio.get_running_loop().call_soon(finished, self.answers.pop(0))
 
-    def notify_has_others(self, has_others: bool) -> None:
-        assert not has_others
+    def notify(self, method: str, params: list[Any]) -> None:
+        assert params == [0]
 
     def close(self, reason: str) -> None:
         self.closed = True

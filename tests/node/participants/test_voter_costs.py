@@ -75,7 +75,7 @@ async def test_queries_of_all_instances_share_one_search(count: int, requests: l
         voter = await world.start()
         others = await start_many(world, count - 1)
         txid = await world.call()
-        world.nodes[0].node.sessions.all_sessions("stock")[0].votes.take_voter(txid)
+        world.nodes[0].node.sessions.all_sessions("stock")[0].votes.take(txid)
         world.nodes[0].consensus.log.append(Decide(txid, Verdict.ABORT, (), "", "", 0))
         for other in others:
             other.worker._agenda.request("sweep")

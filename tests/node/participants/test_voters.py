@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
+from itertools import product
 from typing import Any
 
 import pytest
@@ -14,14 +15,15 @@ from raftcoord.api.messages import voters
 from raftcoord.config import Address
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.limits import WorkerBounds
-from raftcoord.participants.interface import Participant, Prepare, Reply, Request
+from raftcoord.node.participants.voters import _ALWAYS_POLLED_MAX
+from raftcoord.participants.interface import Participant, Prepare, RepeatedVote, Reply, Request
 from raftcoord.participants.interface.outages import DatabaseBusy
 from raftcoord.participants.worker import Worker
 from raftcoord.participants.worker.own_votes import FAILURES_MAX
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import Payload, TxId, Verdict, Vote
 from tests.node.local_consensus import Log
-from tests.node.world import Caller, Served, new_txid, serving
+from tests.node.world import NO, NOW_MS, SILENCE, Bank, Caller, Served, new_txid, serving
 from tests.support.memory import Here
 from tests.support.until import async_until
 
@@ -32,8 +34,12 @@ Store = dict[TxId, "Instance | None"]
 
 
 class Instance(Participant):
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, *, reports_repeats: bool) -> None:
         self.store = store
+        self._reports_repeats = reports_repeats
+        self.voted: set[TxId] = set()
+        self.prepare_s = 0.0
+        self._due: list[tuple[float, Request]] = []
         self.errors: list[Exception] = []
         """The errors of the next commits."""
         self.hangs_in: TxId | None = None
@@ -47,7 +53,12 @@ class Instance(Participant):
         pass
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        self.store.setdefault(txid, None)
+        if self.store.get(txid):
+            return Vote.no("it has finished")
+        if txid in self.store:
+            return RepeatedVote(*Vote.yes()) if self._reports_repeats else Vote.yes()
+        self.store[txid] = None
+        self.voted.add(txid)
         return Vote.yes()
 
     def commit(self, txid: TxId) -> None:
@@ -62,7 +73,18 @@ class Instance(Participant):
         return [txid for txid, finisher in self.store.items() if finisher is None]
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        return super().run([each for each in batch if isinstance(each, Prepare) or each.txid != self.hangs_in])
+        now = asyncio.get_running_loop().time()
+        for each in batch:
+            if isinstance(each, Prepare):
+                self._due.append((now + self.prepare_s, each))
+            elif each.txid != self.hangs_in:
+                self._due.append((max([now, *(at for at, earlier in self._due if earlier.txid == each.txid)]), each))
+        due = [request for at, request in self._due if at <= now]
+        self._due = [(at, request) for at, request in self._due if at > now]
+        return super().run(due)
+
+    def due_ms(self) -> int | None:
+        return NOW_MS + 1 if self._due else None
 
 
 class World:
@@ -70,10 +92,14 @@ class World:
         self.nodes = nodes
         self.store: Store = {}
         self.instances: list[Instance] = []
+        self.reports_repeats = True
         self._tasks = tasks
 
+    def make_instance(self) -> Instance:
+        return Instance(self.store, reports_repeats=self.reports_repeats)
+
     async def start(self) -> Instance:
-        instance = Instance(self.store)
+        instance = self.make_instance()
         addresses = [Address("127.0.0.1", served.node.client_port) for served in self.nodes]
         env = Env(self.nodes[0].clock, random.Random(len(self.instances)))
         instance.worker = Worker(instance, "stock", addresses, env, executor=Here())
@@ -98,10 +124,10 @@ class World:
 
 
 @asynccontextmanager
-async def running(*names: str) -> AsyncIterator[World]:
+async def running[W: World](*names: str, kind: type[W] = World) -> AsyncIterator[W]:
     async with serving(Log(*(names or ("n1", "n2")))) as nodes, asyncio.TaskGroup() as tasks:
         await asyncio.sleep(60)
-        yield (world := World(nodes, tasks))
+        yield (world := kind(nodes, tasks))
         for instance in world.instances * 2:
             instance.worker.stop()
 
@@ -159,18 +185,76 @@ async def test_voter_that_reconnects_last_keeps_its_branch() -> None:
         assert await world.finisher(txid, 0.5) is voter
 
 
-async def test_repeated_prepare_does_not_change_the_voter() -> None:
+@pytest.mark.parametrize("reports_repeats", [True, False])
+@pytest.mark.parametrize("after_s", [0.05, 1])
+async def test_repeated_prepare_does_not_change_the_voter(reports_repeats: bool, after_s: float) -> None:
     async with running() as world:
+        world.reports_repeats = reports_repeats
         await world.start()
         second = await world.start()
         first_session = world.nodes[0].node.sessions.all_sessions("stock")[0]
         first_session.has_outage = True
         txid = await world.call(at=0)
         first_session.has_outage = False
-        await asyncio.sleep(1)
+        await asyncio.sleep(after_s)
         await world.call(txid)
         await world.commit(txid)
         assert await world.finisher(txid, 0.1) is second
+
+
+@pytest.mark.parametrize("reports_repeats", [True, False])
+async def test_voter_cancels_a_refused_order_that_has_reached_two_nodes(reports_repeats: bool) -> None:
+    """The other participant refuses while the prepares are queued, running, or still on their way."""
+    async with running() as world:
+        world.reports_repeats = reports_repeats
+        instances = [await world.start(), await world.start()]
+        shop = await Bank("shop", prepare=SILENCE).join(*world.nodes)
+        world.nodes[0].node.sessions._by_name["stock"].reverse()  # the nodes prefer different instances
+        callers = [await Caller.of(served) for served in world.nodes]
+        for first_s, second_s, apart_s in product((0, 0.01, 0.3), (0.025, 0.1), (0, 0.05)):
+            instances[0].prepare_s = first_s
+            instances[1].prepare_s = second_s
+            for ordered in (callers, callers[::-1]):
+                txid = new_txid()
+                for caller in ordered:
+                    caller.submit(txid, "stock", "shop").cancel()
+                    await asyncio.sleep(apart_s)
+                await async_until(lambda: len(shop.silent) == 2)
+                shop.reply(*shop.silent.pop(), NO)
+                await asyncio.sleep(0.5)
+                shop.speak(NO)
+                finisher = await world.finisher(txid, 1)
+                assert finisher is not None
+                assert all(txid not in each.voted for each in instances if each is not finisher)
+        assert all(each.voted for each in instances)
+
+
+async def test_prepare_that_follows_the_search_for_an_abort_is_refused() -> None:
+    async with running() as world:
+        slow = await world.start()
+        late = await world.start()
+        slow.hangs_in = txid = new_txid()
+        world.nodes[-1].consensus.behind = True
+        await (await Caller.of(world.nodes[0])).decide(txid, Verdict.ABORT, "stock")
+        await asyncio.sleep(0.1)
+        world.nodes[-1].node.sessions.all_sessions("stock")[0].has_outage = True
+        await world.call(txid)
+        assert not late.voted
+
+
+async def test_large_fleet_that_cannot_report_repeats_is_searched_after_a_disconnect() -> None:
+    async with running("n1", "n2", "n3") as world:
+        world.reports_repeats = False
+        await asyncio.gather(*(world.start() for _ in range(_ALWAYS_POLLED_MAX + 1)))
+        txid = await world.call()
+        (voter,) = [each for each in world.instances if each.voted]
+        await world.nodes[-1].node._close()
+        sessions = world.nodes[0].node.sessions.all_sessions("stock")
+        next(each for each in sessions if each.instance == voter.worker._instance.id).failed_prepares.add(0.1)
+        await asyncio.sleep(0.1)
+        await world.call(txid, at=0)
+        await world.commit(txid, at=0)
+        assert await world.finisher(txid, 0.3) is voter
 
 
 @pytest.mark.parametrize(
@@ -252,11 +336,10 @@ async def test_stop_does_not_wait_for_a_branch_that_another_instance_has_finishe
         await asyncio.wait_for(voter.task, WorkerBounds.sweep_interval_s / 10)
 
 
-@pytest.mark.parametrize("params", [[1], [b"short"], [bytes(16)] * (voters.TXIDS_MAX + 1)])
-async def test_invalid_notification_closes_the_connection(params: list[Any]) -> None:
+async def test_unknown_notification_closes_the_connection() -> None:
     async with running("n1") as world:
         (link,) = (await world.start()).worker._nodes._links
         conn = link.conn
         assert conn is not None
-        conn.notify(voters.OPEN_VOTES, params)
+        conn.notify(voters.ABORTED, [])
         await async_until(lambda: conn.closed)

@@ -1,5 +1,6 @@
 """The leader delivers decisions that are not complete, including those of an earlier leader."""
 
+import asyncio
 from dataclasses import replace
 from functools import partial
 
@@ -173,8 +174,8 @@ async def test_backlog_leaves_room_for_new_deliveries() -> None:
             log.append(command)
         bank = await Bank("a", commit=SILENCE).join(n2)
         log.lead(n2.consensus)
-        await async_until(lambda: len(bank.silent) == 4)
-        await (await Caller.of(n2)).ask("node")
+        await async_until(lambda: bank.silent)
+        await asyncio.sleep(0.05)
         assert n2.node.delivery.count_pending("a") == 4
         bank.script["commit"] = True
         bank.speak(True)

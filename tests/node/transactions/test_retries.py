@@ -9,7 +9,7 @@ import pytest
 
 from raftcoord import AbortCause, Aborted, AsyncClient, TxId, Unavailable, VoteKind, limits
 from raftcoord._internal.enclosures import FunctionEnclosure, separately
-from raftcoord.api.messages.voters import UNCERTAIN_AGE, VOTE_AGES
+from raftcoord.api.messages.voters import UNFINISHED_AGE, VOTE_AGES
 from raftcoord.node.access.callers import RepeatWait
 from raftcoord.node.participants.failover import STEP_TRIES_MAX, UNKNOWN_VOTES_MAX
 from raftcoord.node.participants.waits import ABANDONED_S
@@ -348,7 +348,7 @@ async def test_resent_request_has_the_first_payloads() -> None:
 async def test_second_node_sends_step_to_the_instance_that_runs_it(method: str) -> None:
     class Running(Bank):
         def _find_age_ms(self, txid: TxId) -> int:
-            return UNCERTAIN_AGE
+            return UNFINISHED_AGE
 
     async with open_shop() as shop:
         shop.payment.conns[0].close("the first node must choose the other instance")

@@ -104,7 +104,25 @@ async def test_participant_that_asks_waits_for_later_undos(query: tuple[str, ...
         assert refusal.value.code == codes.UNAVAILABLE
         await Bank("b").join(served)
         await a.hears("abort", txid)
+        a.speak(True)
+        await async_until(lambda: served.consensus.ledger.open_count == 0)
         assert (await a.ask(query[0], txid, *query[1:]))[0] == State.ABORTED
+
+
+@pytest.mark.parametrize("is_orphan", [True, False])
+async def test_undo_starts_when_a_slow_later_one_ends(is_orphan: bool) -> None:
+    async with serving_one() as served:
+        a, b = await Bank("a").join(served), await Bank("b").join(served)
+        c = await Bank("c", abort=SILENCE).join(served)
+        await Bank("d", prepare=NO).join(served)
+        if is_orphan:
+            txid = aborted_orphan(served, "abc")
+        else:
+            await (await Caller.of(served)).ask("saga", txid := new_txid(), dict.fromkeys("abcd"), 9000, "decided")
+        await asyncio.sleep(4)
+        c.speak(True)
+        await asyncio.sleep(0.01)
+        assert a.told(txid) == b.told(txid) == ["abort"]
 
 
 async def test_finish_waits_for_later_undos() -> None:

@@ -22,7 +22,6 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import RUNNING_HERE_REASON, status_for_branch
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
 from raftcoord.participants.interface import Abort, Participant, Reply, Request, WrongCluster
-from raftcoord.participants.interface.outages import DatabaseBusy
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.processes.ports import find_free_ports
@@ -854,26 +853,6 @@ def test_branches_finished_elsewhere_are_not_queried(monkeypatch: pytest.MonkeyP
             await async_until(lambda: len(serving_worker._doubts) == 1)
             gate.left.clear()
             await async_until(lambda: len(serving_worker._doubts) == 0)
-
-    run(test)
-
-
-@pytest.mark.usefixtures("impatient")
-def test_locked_branch_is_not_retried_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The lock may belong to an instance that hangs, and each try blocks this instance's thread."""
-    set_worker_bounds(monkeypatch, restored_grace_s=0.0, locked_retry_s=3_600.0)
-
-    class Locked(Gate):
-        def abort(self, txid: TxId) -> None:
-            raise DatabaseBusy("the branch's row is locked")
-
-    async def test() -> None:
-        node, participant = FakeNode(), Locked()
-        node.outcome = lambda *_: State.ABORTED
-        participant.left.add(TxId.new())
-        async with serving(participant, node) as served:
-            await async_until(lambda: served.tally.retries)
-            assert served._doubts.next_query_at() > asyncio.get_running_loop().time() + 60
 
     run(test)
 

@@ -225,11 +225,11 @@ _conclude = Coordinator._conclude
 plant("a branch of the commit that stands is told to abort", (Coordinator, "_conclude", _abort_shared_branches))
 
 
-def _leak_in_flight_count(self: Any, outcome: Any) -> None:
+def _leak_in_flight_count(self: Any, outcome: Any, session: Any) -> None:
     """Keep counting a delivery to an unresponsive instance as in flight."""
     if self._delivery.sessions.pick(self._name, but=outcome.session) is not None:
         self.in_flight += 1
-    _overdue(self, outcome)
+    _overdue(self, outcome, session)
 
 
 _overdue = _DeliveryQueue._on_timeout

@@ -26,7 +26,8 @@ def _abort_without_undo(self: Any, txid: Any) -> None:
     self._store_branch(txid, BranchState.ABORTED)
 
 
-def _queue_at_once(self: Any, outcome: Any, polls: int = 0) -> None:
+def _queue_at_once(self: Any, outcome: Any) -> None:
+    outcome.timer = None
     self._ready.add(outcome.client_tag, outcome)
 
 
@@ -38,6 +39,6 @@ PLANTS: dict[str, Plant] = {
     "all steps are begun at once": replacing((Saga, "_request_votes", _prepare_all_steps)),
     "a saga goes on after its abort": replacing((RunningTransaction, "_build_step_payload", _continue_after_abort)),
     "a step is not taken back": replacing((SteppingBank, "abort", _abort_without_undo)),
-    "a node delivers undos in any order": replacing((_DeliveryQueue, "_queue_in_order", _queue_at_once)),
+    "a node delivers undos in any order": replacing((_DeliveryQueue, "_enqueue", _queue_at_once)),
     "a step that asks is undone at once": replacing((RequestHandlers, "_withhold_early_abort", _answer_at_once)),
 }

@@ -1,0 +1,219 @@
+"""One party retries a failing outcome, and all such outcomes together take at most a tenth of the time."""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+import pytest
+
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.participants.interface import Prepare, Reply, Request
+from raftcoord.participants.interface.outages import DatabaseBusy
+from raftcoord.types import TxId, Verdict
+from tests.node.participants import test_voters
+from tests.node.participants.test_voters import Instance, World
+from tests.node.world import NOW_MS, Caller, new_txid
+
+VIRTUAL_TIMEOUT_S = 3_000
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class Attempt(NamedTuple):
+    txid: TxId
+    began: float
+    took_s: float
+
+
+class Shop(World):
+    """Instances whose outcomes take turns, as with the lock of a DatabaseParticipant."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.failing: dict[TxId, float] = {}
+        """How long each stuck outcome takes to fail."""
+        self.failures: list[Attempt] = []
+        self.error: Exception = RuntimeError("the provider is down")
+        self.free_at = 0.0
+
+    def make_instance(self) -> Instance:
+        return SlowInstance(self)
+
+    def add_stuck(self, count: int, takes_s: float, *, is_awaited: bool = True) -> list[TxId]:
+        """Add decided branches whose voter and coordinator are gone."""
+        txids = [new_txid() for _ in range(count)]
+        for txid in txids:
+            self.store[txid] = None
+            self.failing[txid] = takes_s
+            self.nodes[0].consensus.log.append(Decide(txid, Verdict.ABORT, ("stock",) * is_awaited, "", "", 0))
+        return txids
+
+    async def commit_stuck(self, takes_s: float) -> TxId:
+        txid = await self.call()
+        self.failing[txid] = takes_s
+        await self.commit(txid)
+        return txid
+
+    async def measure_share(self, seconds: float) -> float:
+        """Return the share of the next ``seconds`` that failing attempts take."""
+        began = now()
+        await asyncio.sleep(seconds)
+        return sum(each.took_s for each in self.failures if each.began >= began) / seconds
+
+    async def retry(self, *txids: TxId) -> None:
+        for served in self.nodes:
+            await (await Caller.of(served)).ask("retry_outcomes", "stock", list(txids))
+
+
+class SlowInstance(Instance):
+    def __init__(self, shop: Shop) -> None:
+        super().__init__(shop.store, reports_repeats=True)
+        self._shop = shop
+        self._running: list[tuple[float, Request]] = []
+
+    def abort(self, txid: TxId) -> None:
+        if txid in self._shop.failing:
+            raise self._shop.error
+        super().abort(txid)
+
+    def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
+        shop = self._shop
+        for request in batch:
+            shop.free_at = max(shop.free_at, now())
+            if request.txid in shop.failing and not isinstance(request, Prepare):
+                shop.failures.append(Attempt(request.txid, shop.free_at, shop.failing[request.txid]))
+                shop.free_at += shop.failing[request.txid]
+            self._running.append((shop.free_at, request))
+        due = [request for at, request in self._running if at <= now()]
+        self._running = self._running[len(due) :]
+        return super().run(due)
+
+    def due_ms(self) -> int | None:
+        return NOW_MS + math.ceil(1000 * (self._running[0][0] - now())) if self._running else None
+
+
+@asynccontextmanager
+async def running(instances: int) -> AsyncIterator[Shop]:
+    async with test_voters.running("n1", "n2", kind=Shop) as shop:
+        for _ in range(instances):
+            await shop.start()
+        yield shop
+
+
+@pytest.mark.parametrize(("instances", "takes_s"), [(1, 2), (4, 2), (2, 10)])
+async def test_one_stuck_order_takes_a_tenth_of_the_time(instances: int, takes_s: float) -> None:
+    async with running(instances) as shop:
+        await shop.commit_stuck(takes_s)
+        await asyncio.sleep(5 * takes_s)
+        assert len(shop.failures) <= 3
+        assert 0.05 < await shop.measure_share(55 * takes_s) <= 0.1
+
+
+async def test_stuck_order_that_looks_like_an_outage_is_paced_too() -> None:
+    async with running(2) as shop:
+        shop.error = TimeoutError()
+        await shop.commit_stuck(2)
+        await asyncio.sleep(30)
+        assert await shop.measure_share(110) <= 0.1
+
+
+async def test_end_of_an_outage_ends_the_pause() -> None:
+    async with running(1) as shop:
+        shop.error = TimeoutError()
+        (instance,) = shop.instances
+        txid = await shop.commit_stuck(10)
+        instance.state_trouble = lambda: "the store is down" * bool(shop.failing)
+        await asyncio.sleep(60)
+        shop.failing.clear()
+        assert await shop.finisher(txid, 6)
+
+
+@pytest.mark.parametrize("takes_s", [0.001, 2])
+async def test_many_stuck_orders_take_a_tenth_of_the_time_even_under_a_new_leader(takes_s: float) -> None:
+    async with running(2) as shop:
+        shop.add_stuck(600, takes_s)
+        await asyncio.sleep(2 + 6 * takes_s)
+        seconds = 10 + 80 * takes_s
+        shop.failures.clear()
+        assert await shop.measure_share(seconds) <= 0.1
+        assert 0 < len(shop.failures) < 21 * seconds
+        shop.nodes[0].consensus.log.lead(shop.nodes[1].consensus)
+        shop.failures.clear()
+        await asyncio.sleep(seconds)
+        assert sum(each.took_s for each in shop.failures) <= 0.1 * seconds + 5 * takes_s
+
+
+async def test_one_success_ends_the_pause_for_all() -> None:
+    async with running(2) as shop:
+        shop.add_stuck(100, 2)
+        await asyncio.sleep(20)
+        shop.failing.clear()
+        await asyncio.sleep(62)  # ten times the first three attempts, which ran together
+        assert all(shop.store.values())
+
+
+async def test_brief_failure_does_not_wait_for_a_stuck_order() -> None:
+    async with running(2) as shop:
+        await shop.commit_stuck(10)
+        await asyncio.sleep(45)
+        txid = await shop.commit_stuck(0.01)
+        await asyncio.sleep(2)
+        del shop.failing[txid]
+        assert await shop.finisher(txid, 4)
+
+
+@pytest.mark.parametrize("names_it", [True, False])
+async def test_operator_retries_at_once(names_it: bool) -> None:
+    async with running(2) as shop:
+        txids = shop.add_stuck(20 if names_it else 1, 10)
+        await asyncio.sleep(60)
+        del shop.failing[txids[0]]
+        await shop.retry(*txids[:names_it])
+        assert await shop.finisher(txids[0], 0.1)
+
+
+async def test_new_instance_ends_the_pause() -> None:
+    async with running(1) as shop:
+        txid = await shop.commit_stuck(10)
+        await asyncio.sleep(60)
+        shop.failing.clear()
+        await shop.start()
+        assert await shop.finisher(txid, 0.1)
+
+
+async def test_follower_retries_while_the_leader_has_no_connection() -> None:
+    async with running(1) as shop:
+        txid = await shop.commit_stuck(0.01)
+        await asyncio.sleep(10)
+        assert [each.node.delivery.count_pending("stock") for each in shop.nodes] == [1, 0]
+        await shop.instances[0].worker._nodes._links[0].stop()
+        shop.failing.clear()
+        assert await shop.finisher(txid, 6)
+
+
+async def test_caller_at_a_follower_is_answered_after_the_leader_has_delivered() -> None:
+    async with running(2) as shop:
+        shop.failing[txid := new_txid()] = 0.01
+        submit = (await Caller.of(shop.nodes[1])).submit(txid, "stock", timeout_ms=60_000, wait="completed")
+        await asyncio.sleep(10)
+        assert not submit.done()
+        shop.failing.clear()
+        await asyncio.wait_for(submit, 6)
+        assert not any(each.node.delivery.count_pending("stock") for each in shop.nodes)
+
+
+@pytest.mark.parametrize("error", [TimeoutError(), DatabaseBusy("a row is locked")], ids=["function", "lock"])
+async def test_instances_share_the_tenth_for_outcomes_that_no_node_delivers(error: Exception) -> None:
+    async with running(4) as shop:
+        shop.error = error
+        (txid,) = shop.add_stuck(1, 1, is_awaited=False)
+        await asyncio.sleep(60)
+        assert 0.02 < await shop.measure_share(200) <= 0.1
+        assert not any(each.node.delivery.count_pending("stock") for each in shop.nodes)
+        shop.failing.clear()
+        await shop.retry()
+        assert await shop.finisher(txid, 6)
