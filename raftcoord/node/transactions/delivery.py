@@ -6,9 +6,12 @@ One party retries a failing outcome. While the ledger awaits the branch, that is
 the leader. If no instance is connected to the leader, it is a node that an instance has queried. Any other outcome is
 retried by the instances (participants/worker/queries.py).
 
-Retries, and the outcomes that this node takes over, wait in one of two queues that pause after a failure
-(retry_queue.py). An outcome moves to the second queue once it counts as stuck, so that it does not delay those that
-have failed only briefly.
+Retries wait in queues that pause after a failure (retry_queue.py). There are three, so that a costly outcome does not
+delay a cheap one:
+
+    brief       it has failed quickly, or through no fault of its own
+    doubtful    it has failed slowly once, or this node has taken it over without knowing its past
+    stuck       several failed attempts have cost _STUCK_S
 
 An outcome goes to the instance that voted (participants/voters.py). Any instance can get it if the voter has
 disconnected, reports an outage, has stopped answering, or has given up the branch after several failures.
@@ -64,7 +67,7 @@ _DAMAGE_RESPONSES: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMI
 _RECORD_DEADLINE_MS: Final = 5_000
 
 _STUCK_S: Final = 1.0
-"""An outcome is stuck when several failed attempts have cost this much (s). Each counts as at least one backoff."""
+"""The cost of failed attempts from which an outcome counts as slow (s). Each counts as at least one backoff."""
 
 _STUCK_IN_FLIGHT_MAX: Final = 8
 """Stuck outcomes may all fail slowly again, so few are sent together even after several have succeeded."""
@@ -115,7 +118,7 @@ class _PendingDelivery:
         self.on_acknowledged: tuple[OnAcknowledged, ...] = ()
         self.session: ParticipantSession | None = None
         self.timer: Timer | None = None
-        self.queue: RetryQueue[_PendingDelivery] | None = None
+        self.queue: _Retries | None = None
         self.is_waiting = False
         self.attempt = 0
         self.failures = 0
@@ -126,6 +129,9 @@ class _PendingDelivery:
         self.is_searched = False
         self.is_voter_lost = False
         self.asked_at = 0.0
+
+
+_Retries = RetryQueue[_PendingDelivery]
 
 
 class Delivery:
@@ -304,12 +310,11 @@ class _DeliveryQueue:
         self._name = name
         self._ready: Turns[_PendingDelivery] = Turns()
         pause_s_min = self._bounds.delivery_retry_ms_min / 1000
-        self._retries: RetryQueue[_PendingDelivery] = RetryQueue(
-            pause_s_min, running_max=max(1, self._bounds.deliveries_in_flight_max // 2), tolerated=2
-        )
-        self._stuck: RetryQueue[_PendingDelivery] = RetryQueue(
-            pause_s_min, running_max=_STUCK_IN_FLIGHT_MAX, tolerated=0
-        )
+        running_max = max(1, self._bounds.deliveries_in_flight_max // 2)
+        self._brief = _Retries(pause_s_min, running_max=running_max, tolerated=2)
+        self._doubtful = _Retries(pause_s_min, running_max=running_max, tolerated=2)
+        self._stuck = _Retries(pause_s_min, running_max=_STUCK_IN_FLIGHT_MAX, tolerated=0)
+        self._queues = (self._brief, self._doubtful, self._stuck)
         self._pause_timer: Timer | None = None
         self._damaged = 0
         self._waiting = 0
@@ -347,14 +352,14 @@ class _DeliveryQueue:
             if chosen is not None and chosen.queue is not None and chosen.queue.remove(chosen):
                 self._ready.add(chosen.client_tag, chosen)
         if not txids:
-            self._retries.resume()
-            self._stuck.resume()
+            for queue in self._queues:
+                queue.resume()
         self._send_ready()
 
     def on_outage_ended(self) -> None:
         """End the pauses, but only once. The failing outcome may have caused the outage, and would cause the next."""
-        self._retries.resume_on_trial(self._timers.time())
-        self._stuck.resume_on_trial(self._timers.time())
+        for queue in self._queues:
+            queue.resume_on_trial(self._timers.time())
         self._send_ready()
 
     # -- waiting --------------------------------------------------------------------------------------------------
@@ -368,12 +373,16 @@ class _DeliveryQueue:
         if self._delivery.replica.ledger[Sagas].find_awaited_step(outcome.txid, self._name) is not None:
             self._wait_for_ledger(outcome)
         elif outcome.failures or outcome.is_recovered:
-            is_stuck = outcome.failures > 1 and outcome.cost_s >= _STUCK_S and not outcome.is_damaged
-            outcome.queue = self._stuck if is_stuck else self._retries
+            outcome.queue = self._choose_queue(outcome)
             outcome.queue.add(outcome, outcome.failures)
             self._watch_ledger(outcome)
         else:
             self._ready.add(outcome.client_tag, outcome)
+
+    def _choose_queue(self, outcome: _PendingDelivery) -> _Retries:
+        if outcome.is_damaged or (outcome.failures and outcome.cost_s < _STUCK_S):
+            return self._brief
+        return self._stuck if outcome.failures > 1 else self._doubtful
 
     def _retry(self, outcome: _PendingDelivery) -> None:
         self._enqueue(outcome)
@@ -400,7 +409,8 @@ class _DeliveryQueue:
 
     def _send_ready(self) -> None:
         while self.in_flight < self._bounds.deliveries_in_flight_max:
-            queue = self._find_due_queue() if self._retries.count or self._stuck.count else None
+            has_retries = self._brief.count or self._doubtful.count or self._stuck.count
+            queue = self._find_due_queue() if has_retries else None
             if queue is None and not self._ready.count:
                 return
             session = self._delivery.sessions.pick(self._name, for_outcome=True)
@@ -416,10 +426,10 @@ class _DeliveryQueue:
                 is_aborted = outcome.verdict is Verdict.ABORT
                 self._delivery.voters.search(self._name, outcome.txid, on_voter, is_aborted=is_aborted)
 
-    def _find_due_queue(self) -> RetryQueue[_PendingDelivery] | None:
+    def _find_due_queue(self) -> _Retries | None:
         """Return a retry queue whose next outcome is due. Otherwise, set a timer for the end of a pause."""
         now = self._timers.time()
-        queues = [queue for queue in (self._retries, self._stuck) if queue.count]
+        queues = [queue for queue in self._queues if queue.count]
         if due := next((queue for queue in queues if queue.is_due(now)), None):
             return due
         self._timers.cancel(self._pause_timer)
@@ -433,6 +443,8 @@ class _DeliveryQueue:
         if self._is_acknowledged(outcome):
             self._complete_delivery(outcome)
             return True
+        if not (outcome.cost_s or outcome.is_damaged or outcome.is_recovered):  # the participant has not tried it yet
+            return False
         if delivery.is_awaited(outcome.txid, self._name):
             has_leader_begun = self._timers.time() > outcome.added_at + self._bounds.redrive_every_ms / 1000
             is_handed_over = has_leader_begun and delivery.is_left_to_leader(self._name)
@@ -586,7 +598,7 @@ class _DeliveryQueue:
             self._pause_retries(outcome.queue, cost_s or 0.0)
         self._schedule_retry(outcome, delay_ms)
 
-    def _pause_retries(self, queue: RetryQueue[_PendingDelivery], cost_s: float) -> None:
+    def _pause_retries(self, queue: _Retries, cost_s: float) -> None:
         """Record a failed attempt of ``queue``. Stuck outcomes get only the time that the other retries leave."""
         queue.record_failure(self._timers.time(), cost_s)
         if queue is not self._stuck:

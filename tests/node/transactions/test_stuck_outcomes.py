@@ -166,6 +166,21 @@ async def test_brief_failure_does_not_wait_for_a_stuck_order() -> None:
         assert await shop.finisher(txid, 4)
 
 
+@pytest.mark.parametrize("at", [0, 1], ids=["leader", "follower"])
+async def test_outcome_of_a_killed_instance_does_not_wait_for_new_stuck_orders(at: int) -> None:
+    async with running(2) as shop:
+        shop.add_stuck(5, 2)
+        await asyncio.sleep(15)
+        txid = await shop.call(at=at)
+        (voter,) = [each for each in shop.instances if txid in each.voted]
+        voter.hangs_in = txid
+        await shop.commit(txid, at=at)
+        await asyncio.sleep(2)
+        shop.add_stuck(5, 2)
+        await voter.worker._nodes.stop()
+        assert await shop.finisher(txid, 1)
+
+
 @pytest.mark.parametrize("names_it", [True, False])
 async def test_operator_retries_at_once(names_it: bool) -> None:
     async with running(2) as shop:
