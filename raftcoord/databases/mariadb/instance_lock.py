@@ -39,11 +39,18 @@ def release_sql(name: str) -> str:
     return f"@raftcoord_check = RELEASE_LOCK({name})"
 
 
+def find_stalled_holder_sql(name: str, limit_ms: int) -> str:
+    """Return a query for the holder's id and statement, if it has been idle or in that statement for ``limit_ms``."""
+    holder = f"id = IS_USED_LOCK({name})"
+    return f"SELECT id, info FROM information_schema.processlist WHERE {holder} AND time > {limit_ms / 1000}"
+
+
 @lru_cache
 def limit_statements_sql(limit_s: int, *, is_mysql: bool) -> tuple[str, str]:
     """Return the assignments that set and remove a time limit for each statement, unless the user has set one.
 
-    The idle limit cannot end a frozen holder's session while its statement runs. MySQL can limit only queries.
+    The idle limit cannot end a frozen holder's session while its statement runs. MySQL can limit only queries. In
+    MariaDB, the limit can also interrupt a COMMIT, so it must outlast the participant's own.
     """
     limit_ms = limit_s * 1000 + _OWN_EXTRA_MS
     if is_mysql:

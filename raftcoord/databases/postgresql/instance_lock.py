@@ -72,6 +72,16 @@ def lock_after_listeners_sql(participant: str, limits: str) -> str:
     )
 
 
+def end_stalled_holder_sql(participant: str, limit_ms: int) -> str:
+    """Return the query of ``DriverSession.end_stalled_holder``. It has a row if it has ended a session."""
+    return (
+        "SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_locks JOIN pg_catalog.pg_stat_activity USING (pid) "
+        "WHERE locktype = 'advisory' AND granted AND datname = current_database() "
+        f"AND (classid::int, objid::int, objsubid) = ({_key_sql(participant)}, 2) "
+        f"AND state_change < now() - interval '{limit_ms} ms' AND wait_event IS DISTINCT FROM 'SyncRep'"
+    )
+
+
 @lru_cache
 def _key_sql(participant: str) -> str:
     """Advisory locks belong to a database. The table's id distinguishes its schemas."""

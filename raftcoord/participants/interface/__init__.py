@@ -54,6 +54,7 @@ from raftcoord.databases.error_descriptions import describe_error, mark_quoted
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.interface.history import StoreHistory
 from raftcoord.participants.interface.outages import StoreUnavailable, describe, is_outage
+from raftcoord.participants.interface.running_calls import RunningCalls
 from raftcoord.participants.interface.signatures import check_parameters
 from raftcoord.types import Payload, TxId, Vote
 
@@ -248,6 +249,10 @@ class Participant(abc.ABC):
 
     def _verify_store_history(self) -> None:  # noqa: B027 - only participants with a history need it
         """Call ``StoreHistory.verify`` with the store's current state. Raises the errors of ``prepared``."""
+
+    def _get_running_calls(self) -> RunningCalls | None:
+        """Return the calls of the user's functions, or None if they have no time limits."""
+        return None
 
     def _describe_durability_risk(self) -> str:
         """Return why the store's settings forbid new votes, with the remedy, or "".

@@ -22,6 +22,7 @@ from raftcoord.core.participant import COPY_ADVICE
 from raftcoord.errors import ConfigError, check
 from raftcoord.participants.interface import GetClient, Participant, Reply, Request, WrongCluster
 from raftcoord.participants.interface.history import StoreHistory
+from raftcoord.participants.interface.running_calls import RunningCalls
 from raftcoord.types import Payload, TxId, Vote
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -220,6 +221,9 @@ class ClusterPart(Participant):
 
     def _describe_durability_risk(self) -> str:
         return self._whole._describe_durability_risk()
+
+    def _get_running_calls(self) -> RunningCalls | None:
+        return self._whole._get_running_calls()
 
     def _count_invalid_payloads(self) -> int:
         return self._whole._count_invalid_payloads()

@@ -48,6 +48,7 @@ from raftcoord.participants.interface.clusters import SeveralClusters
 from raftcoord.participants.interface.history import StoreHistory
 from raftcoord.participants.interface.outages import RETRY_DELAYS_S, DatabaseBusy, NotStarted, QueryInterrupted
 from raftcoord.participants.interface.queue_order import sort_into_turns
+from raftcoord.participants.interface.running_calls import RunningCalls
 from raftcoord.participants.interface.signatures import check_parameters, result_arguments
 from raftcoord.participants.interface.votes import VoteNo, payload_mismatch_vote
 from raftcoord.participants.managed import deadlines
@@ -85,10 +86,15 @@ class TransactionEnded(Exception):
         self.reply = reply
 
 
+class DefaultSeconds(float):
+    """A time limit that the user's class has not set."""
+
+
 class FunctionTransaction(Protocol):
-    """The SQL transaction in which a function runs. If ``can_stop``, the time limit closes its connection."""
+    """The SQL transaction in which a function runs. See sql/local_transaction.py."""
 
     can_stop: bool
+    hold_s: float
 
     def call(
         self, limit_s: float, function: Callable[..., Any], arguments: Sequence[Any], keywords: Mapping[str, Any]
@@ -158,11 +164,14 @@ class ManagedParticipant(SeveralClusters):
     With more than 1, your functions run in several threads. Their statements must be safe to run at the same time.
     """
 
-    outcome_timeout: ClassVar[float] = 60.0
+    outcome_timeout: ClassVar[float] = DefaultSeconds(60)
     """The time limit for a second-phase function, in seconds. The first phase uses its transaction's deadline.
 
     An asynchronous function that exceeds the limit is cancelled, and is retried later. For a plain function, a warning
     is logged. With PostgreSQL and MariaDB, its connection is also closed, and it is retried later.
+
+    While several instances of a SQL participant take turns, each function of either phase has at most 5 seconds, unless
+    your class sets a longer ``outcome_timeout``.
 
     The limit also applies to waiting for an unresponsive primary.
     """
@@ -191,6 +200,7 @@ class ManagedParticipant(SeveralClusters):
         self._refusing_since_ms = math.inf
         self._has_threads = self.concurrency > 1
         threads = max(self.concurrency, 1)
+        self._calls = RunningCalls(threads)
         self._request_dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
 
     def _check_class(self) -> None:
@@ -248,6 +258,9 @@ class ManagedParticipant(SeveralClusters):
 
     def _get_store_history(self) -> StoreHistory:
         return self._current_branches.history
+
+    def _get_running_calls(self) -> RunningCalls:
+        return self._calls
 
     def _read_for_operator(self, txid: TxId) -> dict[str, Any] | None:
         state, text = self._find_branch(txid)
@@ -454,8 +467,13 @@ class ManagedParticipant(SeveralClusters):
         At its time limit, the socket of ``local``, if any, is closed, and an asynchronous function is cancelled.
         """
         name = self._functions[type(request)]
-        limit_s = self._time_limit_s(request)
-        deadline = Deadline(f"{name} of participant {self._name}", monotonic() + limit_s)
+        own_limit_s = self._time_limit_s(request)
+        limit_s = own_limit_s if local is None else min(own_limit_s, local.hold_s)
+        now = monotonic()
+        deadline = Deadline(f"{name} of participant {self._name}", now + limit_s)
+        # A blocking function keeps SQLite's file locked, so no other instance could take over at the shorter limit.
+        hung_after_s = limit_s if local is not None and local.can_stop else own_limit_s
+        self._calls.hung_at[request.txid] = now + max(hung_after_s, limits.LOCK_HOLD_MS / 1000)
         try:
             with deadline, self._make_enclosure(request):
                 if local is None:
@@ -464,6 +482,7 @@ class ManagedParticipant(SeveralClusters):
         except ExceptionGroup as group:
             error = self._unwrap_group(group)
         finally:
+            self._calls.hung_at.pop(request.txid, None)
             if deadline.has_cancelled or monotonic() >= deadline.until:
                 is_stopped = deadline.has_cancelled or (local is not None and local.can_stop)
                 self._report_overrun(local, request, limit_s, is_stopped=is_stopped)
@@ -500,6 +519,8 @@ class ManagedParticipant(SeveralClusters):
         """Log that a function has timed out. If it was stopped, raise TransactionEnded or FunctionCancelled."""
         is_first = isinstance(request, Prepare)
         limit = "the transaction's timeout" if is_first else f"outcome_timeout of {type(self).__name__}"
+        if local is not None and limit_s == local.hold_s:
+            limit = f"outcome_timeout of {type(self).__name__}, which limits how long its other instances wait"
         effect = "cancelled" if self._first_parameter == "txid" else "rolled back"  # a remote call may have succeeded
         why = (
             f"{self._functions[type(request)]} of participant {self._name} ran longer than {limit_s:.3g} s"

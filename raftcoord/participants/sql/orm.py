@@ -124,13 +124,14 @@ class OrmSessions(ThreadSessions):
     ) -> None:
         super().__init__(name, _make_url(database), is_transient)
         self._database = database
+        self.is_async = database._is_async
         self._connections: dict[DriverSession, OrmConnection] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self.use_loop(server_loop.get())
 
     def use_loop(self, server: ServerLoop | None) -> None:
         """Open later connections in the server's loop, if the sessions are asynchronous."""
-        if server is not None and self._database._is_async:
+        if server is not None and self.is_async:
             self._loop = server.loop
             server.is_used = True
 

@@ -1,4 +1,7 @@
-"""Whether the participant's store works and has lost no commits, and the reports about that to the nodes."""
+"""Whether the participant's store works and has lost no commits, and the reports about that to the nodes.
+
+An instance whose threads all hang reports an outage too, so that the nodes send its requests to another instance.
+"""
 
 import asyncio
 import logging
@@ -14,27 +17,34 @@ from raftcoord.api.operations import REPORT
 from raftcoord.api.reports.overdue import OverdueWork, WorkKind
 from raftcoord.api.reports.problems import ReportRequest
 from raftcoord.errors import ConfigError, Overloaded, StorageError
-from raftcoord.participants.interface.outages import RestartNeeded, describe, is_outage
+from raftcoord.participants.interface.outages import RestartNeeded, StoreUnavailable, describe, is_outage
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.in_doubt import InDoubtBranches
 from raftcoord.participants.worker.instance import Instance
 from raftcoord.participants.worker.loss_reports import LossReports
 from raftcoord.participants.worker.nodes import NodeLinks
+from raftcoord.participants.worker.requests import RequestQueue
+from raftcoord.types import TxId
 
 _log = logging.getLogger("raftcoord.participants")
 
 _REPORT_INTERVAL_S: Final = limits.REPORT_EVERY_MS / 1000
+_CALL_CHECK_INTERVAL_S: Final = 0.25
 
 
 class StoreHealth:
     """Tracks the store's outages and losses. Its reports also name the branches that are overdue."""
 
-    def __init__(self, instance: Instance, agenda: Agenda, doubts: InDoubtBranches, nodes: NodeLinks) -> None:
+    def __init__(
+        self, instance: Instance, agenda: Agenda, doubts: InDoubtBranches, nodes: NodeLinks, requests: RequestQueue
+    ) -> None:
         self._instance = instance
         self._participant = instance.participant
         self._agenda = agenda
         self._doubts = doubts
         self._nodes = nodes
+        self._requests = requests
+        self._calls = instance.participant._get_running_calls()
         self._store_error = ""
         """The most recent store error, or "" once the store works again."""
         self._outage_since: float | None = None
@@ -54,6 +64,8 @@ class StoreHealth:
         self._store_error = ""
 
     def describe_trouble(self) -> str:
+        if hung := self._list_hung_calls():
+            return f"no thread is free, because a function has exceeded its time limit in transaction {min(hung)}"
         try:
             trouble = call_blocking(self._participant.state_trouble, advice="return the text directly")
         except Exception as error:
@@ -77,6 +89,28 @@ class StoreHealth:
             return
         if self._outage_since is not None and loop_time() - self._outage_since >= self._instance.bounds.restart_after_s:
             raise RestartNeeded(self._store_error)
+
+    # -- hung functions -------------------------------------------------------------------------------------------
+
+    def watch_calls(self) -> None:
+        """Tell the participant whether it has other instances, and look for hung calls while requests are open."""
+        if self._calls is not None:
+            self._calls.has_others[self._instance.cluster_name] = self._nodes.others > 0
+            self._agenda.set_timer("calls", loop_time() + _CALL_CHECK_INTERVAL_S, self._check_calls)
+
+    def _check_calls(self) -> None:
+        if self._requests:
+            self.watch_calls()
+        if hung := self._list_hung_calls():
+            self.report_changes()  # first, so that the nodes move the failed prepares
+            # A hung prepare stays here, because its payload could make the next instance hang too.
+            self._requests.fail_prepares(StoreUnavailable(self.describe_trouble()), but=hung)
+
+    def _list_hung_calls(self) -> list[TxId]:
+        """Return nothing for a lone instance, whose requests can only wait."""
+        if self._calls is None or not self._calls.has_others.get(self._instance.cluster_name):
+            return []
+        return self._calls.list_blocking()
 
     # -- lost commits ---------------------------------------------------------------------------------------------
 
@@ -135,7 +169,8 @@ class StoreHealth:
         now = loop_time()
         label = self._instance.label
         if trouble and self._outage_since is None:
-            _log.warning("participant %s is waiting for its store: %s", label, sanitize(trouble))
+            state = "leaves its requests to other instances" if self._list_hung_calls() else "is waiting for its store"
+            _log.warning("participant %s %s: %s", label, state, sanitize(trouble))
             self._outage_since = now
             self._agenda.request_at("sweep", now + self._instance.bounds.outage_sweep_interval_s)
             self._send_report()

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor
 from functools import partial
 from typing import Final
@@ -11,7 +11,7 @@ from typing import Final
 from raftcoord._internal.concurrency.user_code import call_in_new_loop
 from raftcoord._internal.env import monotonic
 from raftcoord.errors import Overloaded
-from raftcoord.participants.interface import Participant, Prepare, Reply, Request
+from raftcoord.participants.interface import Participant, ParticipantFailed, Prepare, Reply, Request
 from raftcoord.participants.interface.queue_order import BranchClients, sort_into_turns
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.instance import Instance
@@ -82,6 +82,13 @@ class RequestQueue:
             else:
                 self._waiting.append(incoming)
         self._agenda.wake()
+
+    def fail_prepares(self, error: ParticipantFailed, *, but: Collection[TxId]) -> None:
+        """Answer the open prepares now. The participant still receives them, as it would a late duplicate."""
+        for incoming in (*self._running.values(), *self._waiting):
+            if isinstance(incoming.request, Prepare) and incoming.request.txid not in but:
+                incoming.reply_from_participant(error)
+                incoming.conn = None
 
     def take_running(self, request: Request) -> IncomingRequest | None:
         """Remove a request that the participant has answered. Return None if it was not running."""

@@ -29,12 +29,14 @@ from tests.participants.sql.two_instances import (
     LEVELS,
     Hotel,
     create_tables,
+    endless_query,
     has_waiter,
     overlap,
     paused,
     race,
     race_in_django,
     run,
+    serve_when_free,
 )
 from tests.participants.sqlalchemy.stacks import STACKS
 from tests.support.new_process import NewProcess
@@ -394,14 +396,3 @@ def test_server_cancels_statement_that_was_given_up(url: str, open_instance: Ope
     ((_, vote),) = first.run([Prepare(TxId.new(), 1, wall_ms() + 700)])
     assert (vote.cause, first.calls) == (AbortCause.NO_ANSWER, 1)
     assert open_instance().prepare(TxId.new(), 1)
-
-
-def endless_query(url: str) -> str:
-    """Return a query that ignores a closed connection. MariaDB's SLEEP would not."""
-    return "SELECT pg_sleep(100)" if url.startswith("postgres") else "SELECT BENCHMARK(2000000000, SHA2('', 512))"
-
-
-def serve_when_free(instance: Hotel, room: int) -> Any:
-    replies = list(instance.run([Prepare(TxId.new(), room, wall_ms() + 20_000)]))
-    until(lambda: replies.extend(instance.run([])) or replies, "the vote")
-    return replies[0][1]

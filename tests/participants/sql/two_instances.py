@@ -8,7 +8,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from raftcoord._internal.env import wall_ms
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
+from raftcoord.participants.interface import Prepare
 from raftcoord.types import TxId
 from tests.participants.seat_participant import rows
 from tests.participants.sql.orm.services import DjangoService
@@ -115,6 +117,19 @@ def race(url: str, make: Callable[[], Any]) -> list[Any]:
         overlap(url, first, 4, lambda: second.abort(txid))
     booked = [room for (room,) in rows(url, "SELECT room FROM bookings ORDER BY room")]
     return [rows(url, "SELECT balance FROM account")[0][0], booked, second.calls]
+
+
+def endless_query(url: str) -> str:
+    """Return a query that ignores a closed connection. MariaDB's SLEEP would not."""
+    if url.startswith("sqlite"):
+        return "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1e9) SELECT count(*) FROM n"
+    return "SELECT pg_sleep(100)" if url.startswith("postgres") else "SELECT BENCHMARK(2000000000, SHA2('', 512))"
+
+
+def serve_when_free(instance: Hotel, room: int) -> Any:
+    replies = list(instance.run([Prepare(TxId.new(), room, wall_ms() + 20_000)]))
+    until(lambda: replies.extend(instance.run([])) or replies, "the vote")
+    return replies[0][1]
 
 
 def race_in_django(urls: list[str]) -> list[Any]:

@@ -3,6 +3,7 @@
 import abc
 import contextlib
 import math
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
@@ -57,6 +58,7 @@ START TRANSACTION stays plain, because SQL proxies follow transactions by readin
 """
 INTERRUPTED_CODES: Final = ("1317", "1969")
 """KILL QUERY and max_statement_time. They can also end a compound statement after its COMMIT."""
+_COMMIT_PATTERN: Final = re.compile(r"\bCOMMIT\b", re.IGNORECASE)
 
 
 def translate_error(error: BaseException, code: object, server: str) -> SqlError | ConnectionLost:
@@ -384,6 +386,8 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         if not self._accepts_wait_timeout:  # a refusal must not fail the statement that takes the lock
             self.expire_when_idle(work_ms)
         if self._accepts_wait_timeout and (limit_s := self._idle_limit_s(work_ms)):
+            if lock is not None:
+                limit_s = math.ceil(min(limit_s, lock.hold_ms / 1000))
             assignments.append(self._replace_wait_timeout_sql(limit_s))
             self.expires_after_s = limit_s
             if lock is not None:
@@ -441,6 +445,16 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
                     execute(other, kill)
 
         return break_lock
+
+    def end_stalled_holder(self, participant: str, limit_ms: int) -> bool:
+        if self._is_galera:
+            return False
+        name = instance_lock.name_sql(participant, self._lock_scope)
+        for number, sql in execute(self, instance_lock.find_stalled_holder_sql(name, limit_ms), reads=True).rows:
+            if not _COMMIT_PATTERN.search(to_text(sql or "")):
+                execute(self, f"KILL {int(number)}")
+                return True
+        return False
 
     def _idle_limit_s(self, work_ms: int) -> int:
         return min(_work_limit_s(work_ms), self._wait_timeout_s_max)

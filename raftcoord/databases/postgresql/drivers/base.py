@@ -235,7 +235,10 @@ class PostgreSqlSyncSession(PostgreSqlBase, DriverSession):
             can_check_client=self._can_check_client,
             extends_tcp_limit=0 < self._user_timeout_ms < work_ms,
         )
-        times = {"wait": lock.wait_ms if lock else 0, "idle": max(work_ms, limits.SESSION_SILENT_MS), "work": work_ms}
+        idle_ms = max(work_ms, limits.SESSION_SILENT_MS)
+        if lock is not None:
+            idle_ms = round(min(idle_ms, lock.hold_ms))
+        times = {"wait": lock.wait_ms if lock else 0, "idle": idle_ms, "work": work_ms}
         statements = [] if self.driver_begins else ["BEGIN"]
         if lock is None:
             statements += self.fill_template(f"SELECT {limits_sql}", times)
@@ -267,6 +270,9 @@ class PostgreSqlSyncSession(PostgreSqlBase, DriverSession):
 
     def is_lock_refusal(self, error: SqlError, *, has_waited: bool) -> bool:
         return has_waited and error.code in self.database.statements.locked
+
+    def end_stalled_holder(self, participant: str, limit_ms: int) -> bool:
+        return bool(execute(self, instance_lock.end_stalled_holder_sql(participant, limit_ms), reads=True).rows)
 
     def is_own_lock_timeout(self, error: Exception, elapsed_s: float) -> bool:
         is_locked = transient_cause(error) is AbortCause.LOCKED
