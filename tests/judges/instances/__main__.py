@@ -63,6 +63,7 @@ def choose_stories(given: argparse.Namespace) -> Iterator[tuple[str, Story]]:
 def describe(history: History, began: float) -> Iterator[str]:
     """Yield the lines of a story's timeline."""
     spans = [(span.start, span.end, "the machine is busy") for span in history.busy]
+    spans += [(at, at, "a new leader is elected") for at in history.elections]
     for number, life in enumerate(history.lives):
         ending = "is killed" if life.is_killed else "stops"
         spans.append((life.ready, life.ended, f"instance {number} serves with the fee {life.fee}, and {ending}"))

@@ -100,6 +100,10 @@ class _Shop:
         fault = self._find_fault(function, order)
         has_written = fault is not None and fault.get("has_written", False)
         with self._recorded(function, order, branch, fault) as call:
+            if fault and fault["kind"] == "stuck":
+                # Redis would repeat a function whose reads are outdated, and each call would count as a try.
+                time.sleep(_WORK_S + fault["seconds"])
+                raise TimeoutError("the provider has not responded")
             amounts = {row: self.read_amount(db, row) + change for row, change in changes.items() if change}
             if amounts.get("seats", 0) < 0:
                 raise VoteNo("sold out")
@@ -151,9 +155,6 @@ def _cause(fault: Fault) -> None:
             signal.raise_signal(signal.SIGSTOP)
         case "killed":
             signal.raise_signal(signal.SIGKILL)
-        case "stuck":
-            time.sleep(fault["seconds"])
-            raise TimeoutError("the provider has not responded")
         case _:
             time.sleep(fault["seconds"])
 

@@ -58,6 +58,7 @@ class History:
         lives: The instances, in the order of their numbers.
         journal: The ids of the calls whose writes the store has at the end.
         busy: When the machine was too busy for the control, which is a participant with one healthy instance.
+        elections: When the nodes had elected a new leader, which a busy machine can cause.
         corrected: When the cause of the stuck orders was corrected.
         woken: When the operator had ended the pause between tries, if stuck orders were left.
         failover: When the replica stopped receiving commits.
@@ -71,6 +72,7 @@ class History:
     amounts: dict[str, int] = field(default_factory=dict)
     journal: list[str] = field(default_factory=list)
     busy: list[Span] = field(default_factory=list)
+    elections: list[float] = field(default_factory=list)
     corrected: float = math.inf
     woken: float = math.inf
     failover: float = math.inf

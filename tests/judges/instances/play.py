@@ -57,6 +57,7 @@ class Play:
                 self._fail_over(self._story.failover)
                 self._settle()
             self.history.busy = [span for span in self._world.list_busy() if span.end > self.began]
+            self.history.elections = [at for at in self._world.elections if at > self.began]
             self.history.lives = [each.life for each in self._fleet.instances]
             self.history.damage = self._list_damage() or self.history.damage
 

@@ -137,6 +137,7 @@ def _list_limited_tries(history: History) -> list[Call]:
     connections = [life.ready for life in history.lives]
     connections += [span.end for number in range(len(history.lives)) for span in _list_absences(history, number)]
     connections += [life.ended for life in history.lives if life.is_killed]  # a try that it ends has no result
+    connections += FREE_TRIES * history.elections  # a new leader has no record of the earlier tries
     tries = defaultdict(list)
     for call in history.calls:
         if call.fault == "stuck" and call.function != "reserve" and call.start < history.corrected:

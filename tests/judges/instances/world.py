@@ -44,6 +44,8 @@ class World:
         self.operator.cluster_id(timeout=60)
         others = [stack.enter_context(Client.from_config(self.config, prefer="any")) for _ in range(4)]
         self._clients = itertools.cycle([self.operator, *others])
+        self.elections: list[float] = []
+        self._term = 0
         self._busy: list[Span] = []
         self._control_began = time.monotonic()
         self._start_control(stack)
@@ -91,6 +93,9 @@ class World:
             return "unknown", str(error)
         except RaftcoordError as error:
             return "failed", str(error)
+        if outcome.term > self._term:
+            self._term = outcome.term
+            self.elections.append(time.monotonic())
         if outcome:
             return "committed", ""
         return "refused" if outcome.cause is AbortCause.VOTED_NO else "failed", outcome.reason
