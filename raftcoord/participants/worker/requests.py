@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor
@@ -12,7 +13,7 @@ from raftcoord._internal.concurrency.user_code import call_in_new_loop
 from raftcoord._internal.env import monotonic
 from raftcoord.errors import Overloaded
 from raftcoord.participants.interface import Participant, ParticipantFailed, Prepare, Reply, Request
-from raftcoord.participants.interface.queue_order import BranchClients, sort_into_turns
+from raftcoord.participants.interface.queue_order import SILENCE_S, BranchClients, HeldPrepares, sort_into_turns
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.instance import Instance
 from raftcoord.participants.worker.links import IncomingRequest
@@ -35,13 +36,17 @@ class RequestQueue:
         self._size_max = size_max
         self._waiting: deque[IncomingRequest] = deque()
         self._running: dict[int, IncomingRequest] = {}  # keyed by id(request), which the value keeps alive
+        self._held = HeldPrepares[IncomingRequest]()
+        self._orders_own_queue = type(instance.participant)._set_client_lookup is not Participant._set_client_lookup
+        self._limits_clients = False
+        """Whether the participant has ever deferred a request in a queue where clients take no turns."""
         self._refused: tuple[type[Request], ...] = ()
         self._clients = BranchClients()
         self.get_client: Final = self._clients.get
         self.forget_client: Final = self._clients.drop
 
     def __len__(self) -> int:
-        return len(self._waiting) + len(self._running)
+        return len(self._waiting) + self._held.count + len(self._running)
 
     def list_running_prepares(self) -> set[TxId]:
         return {each.request.txid for each in self._running.values() if isinstance(each.request, Prepare)}
@@ -51,7 +56,7 @@ class RequestQueue:
         if isinstance(incoming.request, self._refused):
             incoming.return_to_node(self._instance.name)
             return
-        count = len(self._waiting) + len(self._running)
+        count = len(self._waiting) + self._held.count + len(self._running)
         if count >= self._size_max:
             raise Overloaded(
                 f"participant {self._instance.name} is at its limit of {count} queued or running requests; try again "
@@ -59,6 +64,8 @@ class RequestQueue:
             )
         if isinstance(incoming.request, Prepare):
             self._clients.add(incoming.request.txid, incoming.client)
+            if incoming.client != self._held.last_client:
+                self._held.record_client(incoming.client, loop_time())
         if not self._waiting:  # otherwise a batch is due, or the running one requests the next
             self._agenda.request("batch")
         self._waiting.append(incoming)
@@ -75,7 +82,8 @@ class RequestQueue:
     def refuse(self, *kinds: type[Request]) -> None:
         """Return the waiting and all later requests of these kinds to their nodes, because the worker is stopping."""
         self._refused = kinds
-        queued, self._waiting = self._waiting, deque()
+        queued = [*self._held.release((), math.inf), *self._waiting]
+        self._waiting = deque()
         for incoming in queued:
             if isinstance(incoming.request, kinds):
                 incoming.return_to_node(self._instance.name)
@@ -85,6 +93,7 @@ class RequestQueue:
 
     def fail_prepares(self, error: ParticipantFailed, *, but: Collection[TxId]) -> None:
         """Answer the open prepares now. The participant still receives them, as it would a late duplicate."""
+        self._waiting.extendleft(reversed(self._held.release((), math.inf)))
         for incoming in (*self._running.values(), *self._waiting):
             if isinstance(incoming.request, Prepare) and incoming.request.txid not in but:
                 incoming.reply_from_participant(error)
@@ -97,6 +106,8 @@ class RequestQueue:
     async def run_batch(self, executor: Executor, send: Callable[[Sequence[tuple[Request, Reply]]], None]) -> None:
         """Pass the next batch to the participant, and its replies to ``send``."""
         self._agenda.due.discard("batch")
+        if self._limits_clients and self._held.is_needed(len(self), loop_time()):
+            self._hold_excess_prepares()
         if len(self._waiting) > 1:
             self._sort()
         batch: list[Request] = []
@@ -116,11 +127,30 @@ class RequestQueue:
         if unstarted and self._refused:
             self.refuse(*self._refused)
         send(replies)
-        if self._waiting:
+        if self._running and not self._orders_own_queue:
+            self._limits_clients = True
+        has_voted = self._limits_clients and any(isinstance(request, Prepare) for request, _ in replies)
+        if has_voted:
+            self._held.record_answer(loop.time())
+        if self._waiting or (self._held.count and (has_voted or not self._running)):
             self._agenda.request("batch")
+        elif self._held.count:
+            self._agenda.request_at("batch", loop.time() + SILENCE_S)
         if due_ms is not None:
             delay = min(max(due_ms - self._instance.env.wall_ms(), 0) / 1000, _RUN_DELAY_S_MAX)
             self._agenda.request_at("batch", loop.time() + delay)
+
+    def _hold_excess_prepares(self) -> None:
+        now = loop_time()
+        now_ms = self._instance.env.wall_ms()
+        outcomes = []
+        for incoming in self._waiting:
+            if isinstance(incoming.request, Prepare):
+                self._held.add(incoming.client, incoming, now, (incoming.request.deadline_ms - now_ms) / 1000)
+            else:
+                outcomes.append(incoming)
+        unanswered = [each.client for each in self._running.values() if isinstance(each.request, Prepare)]
+        self._waiting = deque(self._held.release(unanswered, now) + outcomes)
 
     def _sort(self) -> None:
         by_id = {id(each.request): each for each in self._waiting}

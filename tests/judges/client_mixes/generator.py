@@ -7,11 +7,15 @@ CONNECTIONS: Final = (1, 2, 8, 48, 150, 300, 500)
 
 
 class Service(NamedTuple):
-    """A participant that runs ``threads`` requests at a time. A vote takes ``work_s``, and an outcome ``outcome_s``."""
+    """A participant that runs ``threads`` requests at a time. A vote takes ``work_s``, and an outcome ``outcome_s``.
+
+    With ``defers``, it is a custom participant that serves its own queue in the order of arrival.
+    """
 
     threads: int
     work_s: float
     outcome_s: float = 0.0
+    defers: bool = False
 
     @property
     def capacity(self) -> float:
@@ -63,6 +67,8 @@ def generate(seed: int) -> Mix:
     has_tls = rng.random() < 0.85
     for draw in rng.choice([[_draw_job], [_draw_job], [_draw_fleet], [_draw_fleet], [_draw_job, _draw_fleet]]):
         programs.append(draw(rng, has_tls))
+    if not outcome_s and rng.random() < 0.5:
+        services["stock"] = services["stock"]._replace(defers=True)
     return Mix(services, programs, has_tls)
 
 

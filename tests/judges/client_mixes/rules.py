@@ -8,6 +8,8 @@ from tests.judges.client_mixes.world import END_S, STEADY_S, Result
 
 _RATE_RESOLUTION: Final = 1 / (END_S - STEADY_S)
 """The rate of a single commit."""
+_DEFERRED_MAX: Final = 64
+"""The manual's limit on a client's unanswered prepares at a participant that defers them."""
 
 
 def find_faults(mix: Mix, results: list[Result]) -> Iterator[str]:
@@ -31,9 +33,21 @@ def _is_protected(mix: Mix, small: Program) -> bool:
         clients = sum(_count_clients(mix, each) for each in mix.programs if name in each.participants)
         round_s = clients / service.capacity
         wait_s = 2 * round_s + 1.1 * (service.work_s + service.outcome_s)
+        if service.defers:
+            wait_s += _count_deferred(mix, name) / service.capacity
         if small.rate * round_s > 0.9 or wait_s > small.timeout_s:
             return False
     return True
+
+
+def _count_deferred(mix: Mix, name: str) -> int:
+    """Return how many prepares of fleets and jobs can be in the own queue of participant ``name``."""
+    large = [each for each in mix.programs if each.callers and name in each.participants]
+    backlog_s = sum(each.callers for each in large) / mix.services[name].capacity
+    return sum(
+        min(each.callers, _DEFERRED_MAX * _count_clients(mix, each)) if backlog_s < each.timeout_s / 3 else each.callers
+        for each in large
+    )
 
 
 def _compute_least_rate(mix: Mix, large: Program) -> float:

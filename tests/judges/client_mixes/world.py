@@ -1,4 +1,4 @@
-"""Runs a mix against the real ``ClientLimits``, ``RpcEndpoint`` and ``Dispatcher``.
+"""Runs a mix against the real ``ClientLimits``, ``RpcEndpoint``, ``Dispatcher`` and ``HeldPrepares``.
 
 The connections and the participants' functions are models, and a decision takes no time.
 """
@@ -19,7 +19,7 @@ from raftcoord.node.rpc.client_limits import ClientLimits
 from raftcoord.node.rpc.port import RpcEndpoint
 from raftcoord.node.timers import TimerQueue
 from raftcoord.participants.interface import Commit, Prepare, Request
-from raftcoord.participants.interface.queue_order import BranchClients
+from raftcoord.participants.interface.queue_order import SILENCE_S, BranchClients, HeldPrepares
 from raftcoord.participants.managed.dispatch import Dispatcher, RequestSource
 from raftcoord.rpc.connection import OnReply
 from raftcoord.tools.sim.world.loop import SimLoop
@@ -100,13 +100,61 @@ class _Participant:
             self._on_reply.pop(id(request))(None, [int(VoteKind.YES), ""] if isinstance(request, Prepare) else True)
 
 
+class _DeferringParticipant(_Participant):
+    """Its queue ignores the clients, so the worker's limit is in front of it."""
+
+    def __init__(self, service: Service, loop: SimLoop, rng: random.Random) -> None:
+        super().__init__(service, loop, rng)
+        self._source.get_client = None
+        self._held = HeldPrepares[tuple[list[Any], OnReply]]()
+        self._unanswered: dict[TxId, int] = {}
+        self._is_release_due = False
+        self._release_regularly()
+
+    @property
+    def open_calls(self) -> int:
+        return super().open_calls + self._held.count
+
+    def call(self, method: str, params: list[Any], on_reply: OnReply) -> None:
+        assert method == "prepare", "this model has no slow outcomes"
+        _, _, timeout_ms, _, client = params
+        now = self._loop.time()
+        if client != self._held.last_client:
+            self._held.record_client(client, now)
+        self._held.add(client, (params, on_reply), now, timeout_ms / 1000)
+        self._release_soon()
+
+    def _release_regularly(self) -> None:
+        self._release_soon()
+        self._loop.call_later(SILENCE_S, self._release_regularly)
+
+    def _release_soon(self) -> None:
+        if not self._is_release_due:
+            self._is_release_due = True
+            self._loop.call_later(0.0005, self._release)
+
+    def _release(self) -> None:
+        self._is_release_due = False
+        for params, on_reply in self._held.release(self._unanswered.values(), self._loop.time()):
+            self._unanswered[params[0]] = params[-1]
+            super().call("prepare", params, partial(self._answer, params[0], on_reply))
+
+    def _answer(self, txid: TxId, on_reply: OnReply, *reply: Any) -> None:
+        del self._unanswered[txid]
+        self._held.record_answer(self._loop.time())
+        self._release_soon()
+        on_reply(*reply)
+
+
 class _World:
     def __init__(self, mix: Mix, loop: SimLoop, rng: random.Random) -> None:
         self._mix = mix
         self._loop = loop
         self._rng = rng
         self._endpoints = {
-            name: RpcEndpoint(_Participant(each, loop, rng), NodeBounds.prepares_open_max)
+            name: RpcEndpoint(
+                (_DeferringParticipant if each.defers else _Participant)(each, loop, rng), NodeBounds.prepares_open_max
+            )
             for name, each in mix.services.items()
         }
         self._methods = {SUBMIT.method: OperationHandler(SUBMIT, self._coordinate)}

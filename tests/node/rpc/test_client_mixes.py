@@ -11,6 +11,7 @@ SERVICES = {
     "mail": Service(8, 0.002),
     "payment": Service(10_000, 0.4),
     "printer": Service(1, 0.005, 0.045),
+    "custom": Service(1, 0.0025, defers=True),
 }
 STOCK = (("stock",),)
 SHOP = Program("small", 1, STOCK, timeout_s=1.0, begins_s=0.0, rate=10)
@@ -23,6 +24,7 @@ EXAMPLES = {
     "job that mostly uses a fast participant": [SHOP, JOB._replace(orders=(*STOCK, ("mail",), ("mail",)))],
     "job that fills the participant's queue": [SHOP, JOB._replace(connections=1, callers=3_000)],
     "job at a slow participant": [SHOP._replace(orders=(("printer",),), rate=2), JOB._replace(orders=(("printer",),))],
+    "job at a participant that defers": [SHOP._replace(orders=(("custom",),)), JOB._replace(orders=(("custom",),))],
     "fleet that waits for another participant": [SHOP._replace(orders=(("mail",),), timeout_s=0.3), FLEET],
     "fleet with a slow participant": [SHOP._replace(orders=(("payment",),), timeout_s=0.6), FLEET],
     "one short timeout": [SHOP._replace(orders=(("payment",),), timeout_s=5.0, first_timeout_s=0.02), FLEET],
@@ -40,6 +42,12 @@ def test_fleet_keeps_its_rate_while_a_participant_that_it_rarely_uses_hangs() ->
     fleet = FLEET._replace(orders=(*[("payment",)] * 300, ("mail",)))
     _, result = run(Mix(SERVICES | {"mail": Service(1, 60.0)}, [shop, fleet]))
     assert result.rate > 0.9 * fleet.callers / SERVICES["payment"].work_s
+
+
+def test_limit_on_deferred_prepares_aborts_nothing_at_a_participant_without_a_queue() -> None:
+    shop = SHOP._replace(orders=(("payment",),))
+    results = run(Mix(SERVICES | {"payment": Service(10_000, 0.4, defers=True)}, [shop, FLEET._replace(callers=900)]))
+    assert [result.failed for result in results] == [0, 0]
 
 
 @pytest.mark.parametrize(

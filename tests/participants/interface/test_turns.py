@@ -5,22 +5,26 @@ import random
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, closing
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftcoord._internal.env import wall_ms
+from raftcoord.api.http_service import Service
 from raftcoord.api.messages.client_tags import NO_CLIENT
 from raftcoord.core.turns import Turns
 from raftcoord.participants.database import DatabaseParticipant
-from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Reply, Request
+from raftcoord.participants.http import participant as http_participant
+from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Reply, Request, queue_order
 from raftcoord.participants.interface.clusters import ClusterPart
-from raftcoord.participants.interface.queue_order import sort_into_turns
+from raftcoord.participants.interface.queue_order import HeldPrepares, sort_into_turns
 from raftcoord.participants.sql import requests as sql_requests
 from raftcoord.participants.worker import Worker
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Payload, TxId, Vote, VoteKind
+from tests.participants.http.shop_service import ShopService
 from tests.participants.worker.bounds import set_worker_bounds
 from tests.participants.worker.fake_node import FakeNode, serving
 from tests.support.until import async_until
@@ -90,6 +94,42 @@ class CustomStock(Participant):
 class BatchedStock(CustomStock):
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         return super().run(batch)
+
+
+class DeferringStock(CustomStock):
+    """Keeps each prepare in its own queue, and answers them in order while it has ``permits``."""
+
+    def __init__(self, directory: Path, calls: Calls) -> None:
+        super().__init__(directory, calls)
+        self.received: list[Prepare] = []
+        self.permits = 0
+        self._answered = 0
+
+    def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
+        self.received += [each for each in batch if isinstance(each, Prepare)]
+        due = self.received[self._answered : self.permits]
+        self._answered += len(due)
+        return super().run([*due, *(each for each in batch if not isinstance(each, Prepare))])
+
+    def due_ms(self) -> int | None:
+        return wall_ms() + 5
+
+    async def wait_for_prepare(self, name: str) -> list[Payload]:
+        """Wait until the prepare ``name`` has arrived, and return the names of all that have."""
+        await async_until(lambda: any(each.payload == name for each in self.received))
+        return [each.payload for each in self.received]
+
+
+class HttpStock(http_participant.HttpParticipant):
+    """Sends an order for one tea to a real service, whatever the payload is."""
+
+    def __init__(self, service: ShopService, calls: Calls) -> None:
+        super().__init__(Service(service.url, b""))
+        self.calls = calls
+
+    def _prepare(self, txid: TxId, payload: Payload, timeout_s: float) -> Vote:
+        self.calls.record("vote", payload)
+        return super()._prepare(txid, {"name": "tea", "amount": 1}, timeout_s)
 
 
 KINDS = [Stock, ThreadedStock, CustomStock, BatchedStock]
@@ -169,6 +209,97 @@ async def test_clients_take_turns(tmp_path: Path, kind: Any) -> None:
         for number in range(2):
             await scene.prepare(f"s{number}", SHOP)
         assert await scene.release() == ["vote j0", "vote s0", "vote j1", "vote s1", "vote j2", "vote j3"]
+
+
+@in_event_loop
+async def test_clients_take_turns_at_an_http_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_participant, "CALLS_MAX", 1)
+    service = ShopService(tmp_path / "stock.db")
+    participant = HttpStock(service, Calls())
+    try:
+        async with open_scene(participant) as scene:
+            await scene.block()
+            for name, client in ("j0", JOB), ("j1", JOB), ("j2", JOB), ("s0", SHOP):
+                await scene.prepare(name, client)
+                await async_until(partial(participant._source.branches.get, scene.txids[name]))
+            assert await scene.release() == ["vote j0", "vote s0", "vote j1", "vote j2"]
+    finally:
+        service.stop()
+
+
+@pytest.fixture
+def deferring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DeferringStock:
+    """A participant that receives two unanswered prepares of each client, however long it stays silent."""
+    monkeypatch.setattr(queue_order, "_UNANSWERED_MAX", 2)
+    monkeypatch.setattr(queue_order, "SILENCE_S", 600.0)
+    return DeferringStock(tmp_path, Calls())
+
+
+async def send_job(scene: Scene, stock: DeferringStock, first_client: int) -> None:
+    """Let the participant defer a prepare of ``first_client``, and then send five of the job."""
+    await scene.prepare("first", first_client)
+    await stock.wait_for_prepare("first")
+    for number in range(5):
+        await scene.prepare(f"j{number}", JOB)
+
+
+@in_event_loop
+async def test_client_overtakes_a_job_at_a_participant_that_defers(deferring: DeferringStock) -> None:
+    async with open_scene(deferring) as scene:
+        await send_job(scene, deferring, SHOP)
+        await deferring.wait_for_prepare("j1")
+        await scene.prepare("s0", SHOP)
+        assert await deferring.wait_for_prepare("s0") == ["first", "j0", "j1", "s0"]
+        deferring.permits = 2
+        assert await deferring.wait_for_prepare("j2") == ["first", "j0", "j1", "s0", "j2"]
+        deferring.permits = 7
+        assert await asyncio.gather(*scene.requests) == [YES] * 7
+
+
+@in_event_loop
+async def test_lone_client_has_no_limit(deferring: DeferringStock) -> None:
+    async with open_scene(deferring) as scene:
+        await send_job(scene, deferring, JOB)
+        await async_until(lambda: len(deferring.received) == 6, seconds=20)
+        deferring.permits = 6
+        await asyncio.gather(*scene.requests)
+
+
+@in_event_loop
+async def test_prepares_that_wait_for_a_later_one_do_not_deadlock(
+    deferring: DeferringStock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_order, "SILENCE_S", 0.02)
+    async with open_scene(deferring) as scene:
+        await send_job(scene, deferring, SHOP)
+        await async_until(lambda: len(deferring.received) == 6, seconds=20)
+        deferring.permits = 6
+        await asyncio.gather(*scene.requests)
+
+
+@in_event_loop
+async def test_stopping_worker_returns_the_prepares_that_it_holds(deferring: DeferringStock) -> None:
+    async with open_scene(deferring) as scene:
+        await send_job(scene, deferring, SHOP)
+        await scene.prepare("s0", SHOP)
+        await deferring.wait_for_prepare("s0")
+        scene.worker.stop()
+        assert all("is stopping" in each.message for each in await asyncio.gather(*scene.requests[3:6]))
+
+
+def test_prepare_is_held_for_half_of_its_time_or_until_its_client_is_alone() -> None:
+    held = HeldPrepares[str]()
+    for client in SHOP, JOB:
+        held.record_client(client, 0.0)
+    held.add(JOB, "patient", 0.0, left_s=600.0)
+    held.add(JOB, "hurried", 0.0, left_s=4.0)
+
+    def release(now: float) -> list[str]:
+        held.record_answer(now)
+        return held.release([JOB] * 1000, now)
+
+    assert [release(now) for now in (1.9, 2.0, 59.0, 60.0)] == [[], ["hurried"], [], ["patient"]]
+    assert held.count == 0
 
 
 @pytest.mark.parametrize("kind", [Stock, CustomStock, "one of several clusters"])
