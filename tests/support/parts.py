@@ -48,7 +48,7 @@ _LEFT_OUT_SUBJECTS: Final = {
         "waiting_commits"
     ),
     "participants/sqlite": "accounts_lock",
-    "participants/worker": "instances outages",
+    "participants/worker": "hung_stops instances outages",
     "resolver": "failover handoff lost_ledger pausing process standby",
     "rpc": "blocking connection_limits large_requests",
     "storage": "damage formats page_sums running_damage txid_times",
