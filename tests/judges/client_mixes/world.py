@@ -170,7 +170,7 @@ class _World:
         def decide(verdict: Verdict) -> None:
             for name, endpoint in endpoints.items():
                 if self._mix.services[name].outcome_s:  # the others would only slow down the simulation
-                    endpoint.finish(request.txid, verdict, lambda _: None)
+                    endpoint.finish(request.txid, verdict, lambda _: None, is_conditional=False)
             answer(verdict is Verdict.COMMIT)
 
         def on_vote(name: str, _: object) -> None:
