@@ -65,7 +65,10 @@ class StoreHealth:
 
     def describe_trouble(self) -> str:
         if hung := self._list_hung_calls():
-            return f"no thread is free, because a function has exceeded its time limit in transaction {min(hung)}"
+            return (
+                f"no thread is free, because the function for transaction {min(hung)} has exceeded its time limit. If "
+                "it hangs, kill the instance. If it is only slow, raise outcome_timeout or the transaction's timeout"
+            )
         try:
             trouble = call_blocking(self._participant.state_trouble, advice="return the text directly")
         except Exception as error:
