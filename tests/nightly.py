@@ -55,15 +55,15 @@ INSTANCE_STORIES: Final = "tests.judges.instances"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
-    "--nodes 3": 0.08,
-    "--nodes 5": 0.08,
-    "--settings raftcoord.tools.sim.sagas:settings": 0.06,
-    "--settings raftcoord.tools.sim.over_http:settings": 0.06,
-    "--settings raftcoord.tools.sim.snapshots:settings": 0.06,
+    "--nodes 3": 0.07,
+    "--nodes 5": 0.07,
+    "--settings raftcoord.tools.sim.sagas:settings": 0.05,
+    "--settings raftcoord.tools.sim.over_http:settings": 0.05,
+    "--settings raftcoord.tools.sim.snapshots:settings": 0.05,
     "--settings raftcoord.tools.sim.blocks:settings": 0.05,
     "--settings raftcoord.tools.sim.joins:settings": 0.05,
-    "--settings raftcoord.tools.sim.locks:settings": 0.09,
-    "--faults none --settings raftcoord.tools.sim.locks:settings": 0.07,
+    "--settings raftcoord.tools.sim.locks:settings": 0.07,
+    "--faults none --settings raftcoord.tools.sim.locks:settings": 0.06,
     "--settings raftcoord.tools.sim.failovers:settings": 0.06,
     "--settings raftcoord.tools.sim.failovers:sagas": 0.03,
     "--settings raftcoord.tools.sim.failovers:locks": 0.06,
@@ -75,6 +75,10 @@ HUNTS: Final = {
     "--settings raftcoord.tools.sim.orders:settings": 0.04,
     "--settings raftcoord.tools.sim.orders:submits": 0.02,
     "--settings raftcoord.tools.sim.orders:failovers": 0.02,
+    "--settings tests.tools.sim.instances:one": 0.01,
+    "--settings tests.tools.sim.instances:two": 0.02,
+    "--settings tests.tools.sim.instances:four": 0.03,
+    "--settings tests.tools.sim.instances:sagas": 0.02,
 }
 """Options of `raftcoord sim run`, each with its share of the time."""
 

@@ -110,7 +110,8 @@ class BranchChecker(DurabilityChecker):
         if self.runs[txid] > 1:
             own = self._asked_by.get(txid, {}).get(name, ())
             asked = {bank for bank in asked if bank in own and (txid, bank) not in self._released}
-            if command.cause == AbortCause.UNAVAILABLE:  # a stopping worker returns a request without a vote
+            # A worker responds without its participant if it is stopping, or if a node has announced the abort.
+            if command.cause in (AbortCause.UNAVAILABLE, AbortCause.DECIDED_ELSEWHERE):
                 asked.discard(command.branch)
         named_by_the_ledger = self.ledger_model[LocksModel].possibly_prepared(txid)
         left = asked - set(command.branches) - named_by_the_ledger

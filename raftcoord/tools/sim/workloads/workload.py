@@ -18,6 +18,7 @@ from raftcoord.errors import InDoubt, LocalProtocolError, Overloaded, RaftcoordE
 from raftcoord.participants.interface import Participant
 from raftcoord.tools.history.operations import CallKind, RecordedCall
 from raftcoord.tools.sim.checks.invariants import InvariantChecker
+from raftcoord.tools.sim.faults.fault import Fault
 from raftcoord.tools.sim.workloads.banks import make_overlapping_transfer
 from raftcoord.tools.sim.world.cluster import World
 from raftcoord.tools.sim.world.events import emit_note
@@ -63,6 +64,8 @@ class Workload:
         """Whether clients submit sagas."""
         self.locks: tuple[str, ...] = ()
         """The lock names from which each transaction picks one or two."""
+        self.plan: Sequence[Fault] = ()
+        """The faults of this run."""
         self._world = world
         self._invariants = invariants
         self._gap_s = gap_s
