@@ -9,7 +9,7 @@ retried by the instances (participants/worker/queries.py).
 Retries wait in queues that pause after a failure (retry_queue.py). There are three, so that a costly outcome does not
 delay a cheap one:
 
-    brief       it has failed quickly, or through no fault of its own
+    brief       it has failed quickly, or has not reached the participant
     doubtful    it has failed slowly once, or this node has taken it over without knowing its past
     stuck       several failed attempts have cost _STUCK_S
 
