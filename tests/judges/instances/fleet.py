@@ -1,5 +1,6 @@
 """The processes of one participant. They are forked from a server that has imported their modules."""
 
+import math
 import multiprocessing
 import os
 import signal
@@ -24,6 +25,7 @@ class Instance:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.life = Life(settings.fee, started=time.monotonic())
+        self._stopping = threading.Lock()
         self._process = _CONTEXT.Process(target=application.run, args=(settings,))
         with _STARTING:
             self._process.start()
@@ -39,8 +41,10 @@ class Instance:
 
     def stop(self) -> None:
         """Send SIGTERM, and wait for the exit."""
-        self.life.ended = min(self.life.ended, time.monotonic())
-        self._send(signal.SIGTERM)
+        with self._stopping:
+            if self.life.ended == math.inf:  # a second signal would end its wait for the outcomes of its votes
+                self.life.ended = time.monotonic()
+                self._send(signal.SIGTERM)
         until(lambda: not self.is_running, "the instance's stop", seconds=90)
 
     def kill(self, at: float | None = None) -> None:
