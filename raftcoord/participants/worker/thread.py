@@ -5,6 +5,7 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor
+from concurrent.futures import thread as pool_module
 from typing import Any, Final
 
 type _Call = tuple[asyncio.Future[Any], Callable[..., Any], tuple[Any, ...]]
@@ -60,6 +61,18 @@ def _run_call(future: asyncio.Future[Any], function: Callable[..., Any], argumen
     except RuntimeError:
         if not loop.is_closed():
             raise
+
+
+def abandon_threads(name: str) -> None:
+    """Keep the exit from waiting for the daemon threads of one participant, whose names begin with ``name``."""
+
+    def is_own(thread: threading.Thread) -> bool:
+        return thread.name == name or thread.name.startswith((f"{name} ", f"{name}_"))
+
+    _started.difference_update([each for each in _started if is_own(each._thread)])
+    pooled: dict[threading.Thread, object] = vars(pool_module)["_threads_queues"]
+    for thread in filter(is_own, list(pooled)):
+        del pooled[thread]
 
 
 def _stop_threads() -> None:

@@ -18,7 +18,7 @@ from tests.support.until import until
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts a node and a participant")]
 
 PROGRAM = """
-import os, signal, sys, threading
+import atexit, os, signal, sys, threading
 from pathlib import Path
 
 from raftcoord.participants import serve
@@ -53,6 +53,7 @@ elif name.startswith("worker"):
 else:
     serve._STOP_TIMEOUT_S = 0.2 if name.startswith("exit") else 600
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    atexit.register(Path("exited").touch)
     serve.serve_in_thread(make, name)
     signal.pause()
 """
@@ -105,4 +106,5 @@ def test_exit_waits_for_a_participant_thread_only_until_its_limit(
 ) -> None:
     with run_hung(own_config, tmp_path, "exit", threads) as process:
         process.terminate()
-        assert process.wait(20) == 1
+        assert process.wait(20) == 0
+    assert (tmp_path / "exited").exists()
