@@ -40,10 +40,11 @@ GROUPS = {
     ),
     "Resolve a branch, and report its problems and lost commits": "resolve_branch report report_loss",
     "Follow outcomes as a participant": "status_of_branch postponed undone",
+    "Retry a participant's failing outcomes": "retry_outcomes",
     "List prepared branches, and read their payloads": "list_prepared read_prepared",
     "Repair transactions and keys, and acknowledge damage": (
         "acknowledge acknowledge_all close record_outcome finish_branch release_held rebind_keys allow_keys "
-        "lower_horizon retry_outcomes"
+        "lower_horizon"
     ),
     "Break locks, and read their fencing tokens": "break_lock lock_token",
     "Change nodes and participants, upgrade, and revoke certificates": (

@@ -4,7 +4,7 @@ from typing import Any
 
 from raftcoord.api.messages import inspection
 from raftcoord.errors import NotYet
-from raftcoord.node.access.callers import Caller, OnAnswer
+from raftcoord.node.access.callers import Caller, OnAnswer, check_branch_access
 from raftcoord.node.handlers.requests import NOT_ATTEMPTED, RequestHandlers
 from raftcoord.node.participants.sessions import ParticipantSession
 from raftcoord.node.transactions.delivery import Delivery
@@ -39,6 +39,7 @@ class InspectionRelay:
 
     def retry_outcomes(self, request: inspection.RetryOutcomesRequest, caller: Caller, answer: OnAnswer) -> None:
         name, txids = request
+        check_branch_access(caller, name)
         delivery = self._delivery
         pending = sum(delivery.is_delivering(txid, name) for txid in txids) if txids else delivery.count_pending(name)
         delivery.retry_now(name, txids)

@@ -184,8 +184,9 @@ class Delivery:
         """Send the outcomes of ``txids`` at once. Without txids, end the pauses between the retries of ``branch``."""
         if route := self._routes.get(branch):
             route.retry_now(txids)
-        for session in self.sessions.all_sessions(branch):
-            session.endpoint.notify(RETRY, [])
+        if not (txids and all(self.is_awaited(txid, branch) for txid in txids)):
+            for session in self.sessions.all_sessions(branch):
+                session.endpoint.notify(RETRY, [])
 
     def on_query(
         self, txid: TxId, verdict: Verdict, asker: ParticipantSession, on_result: Callable[[bool], None]
@@ -235,7 +236,9 @@ class Delivery:
         if self.replica.is_leader:
             return False
         leader = self.replica.status.leader
-        return any(leader in session.nodes for session in self.sessions.all_sessions(branch))
+        live = self.sessions.live_sessions(branch)
+        working = [session for session in live if session.keeps_branches]
+        return any(leader in session.nodes for session in working or live)
 
     def is_awaited(self, txid: TxId, branch: str) -> bool:
         """Return whether the ledger lists ``branch`` as outstanding."""
@@ -342,15 +345,15 @@ class _DeliveryQueue:
         self._send_ready()
 
     def retry_now(self, txids: Sequence[TxId] = ()) -> None:
-        """End the backoffs and the pauses. The outcomes of ``txids`` do not wait for any others either."""
-        for outcome in self.pending.values():
+        """Send the outcomes of ``txids`` ahead of all retries. Without txids, end all backoffs and pauses."""
+        chosen = [self.pending[txid] for txid in txids if txid in self.pending]
+        for outcome in chosen if txids else self.pending.values():
             if outcome.session is None and outcome.timer is not None:
                 self._timers.cancel(outcome.timer)
                 self._enqueue(outcome)
-        for txid in txids:
-            chosen = self.pending.get(txid)
-            if chosen is not None and chosen.queue is not None and chosen.queue.remove(chosen):
-                self._ready.add(chosen.client_tag, chosen)
+        for outcome in chosen:
+            if outcome.queue is not None and outcome.queue.remove(outcome):
+                self._ready.add(outcome.client_tag, outcome)
         if not txids:
             for queue in self._queues:
                 queue.resume()
@@ -374,7 +377,8 @@ class _DeliveryQueue:
             self._wait_for_ledger(outcome)
         elif outcome.failures or outcome.is_recovered:
             outcome.queue = self._choose_queue(outcome)
-            outcome.queue.add(outcome, outcome.failures)
+            is_own_doubtful = outcome.queue is self._doubtful and not outcome.is_recovered
+            outcome.queue.add(outcome, 0 if is_own_doubtful else outcome.failures)  # ahead of an inherited backlog
             self._watch_ledger(outcome)
         else:
             self._ready.add(outcome.client_tag, outcome)
@@ -496,7 +500,8 @@ class _DeliveryQueue:
         """Check on an instance that has not responded. If it answers a probe, it has a backlog or a slow function."""
         now = self._timers.time()
         answer_s = self._bounds.delivery_answer_ms / 1000
-        silent_at = max(since, session.responsive_at, session.probed_at) + answer_s
+        last_sign_at = max(since, session.responsive_at, session.probed_at)
+        silent_at = max(last_sign_at + answer_s, outcome.asked_at + answer_s / 5)  # it gets at least one probe
         lost_at = min(silent_at, since + limits.VOTER_WAIT_MS / 1000)
         if now < lost_at and not session.has_outage:
             session.probe(self._timers.time)

@@ -82,6 +82,7 @@ class RetryQueue[T]:
     def record_failure(self, now: float, cost_s: float) -> None:
         if now > max(self._failed_at, self.paused_until) + _STREAK_S:
             self._failures = 0
+            self._is_on_trial = False
         self._successes = 0
         self._failures += 1
         self._failed_at = now
@@ -90,7 +91,7 @@ class RetryQueue[T]:
             self.paused_until = max(self.paused_until, now + pause_s)
 
     def resume_on_trial(self, now: float) -> None:
-        """End the pause, unless this method has already done so since the last success."""
+        """End the pause, unless this method has already done so in the same streak of failures."""
         if now < self.paused_until and not self._is_on_trial:
             self._is_on_trial = True
             self.resume()

@@ -211,6 +211,11 @@ class InDoubtBranches:
         """Return whether the participant has failed to apply the branch's outcome."""
         return self._doubts[txid].was_attempted
 
+    def is_untried_vote(self, txid: TxId) -> bool:
+        """Return whether this instance has voted for the branch, and has not failed to apply its outcome."""
+        branch = self._doubts.get(txid)
+        return branch is not None and not (branch.is_listed or branch.was_attempted)
+
     def overdue_errors(self, now: float) -> dict[TxId, str]:
         """Return the last error of each overdue branch, keyed by txid.
 

@@ -112,7 +112,7 @@ class NodeLinks:
         for link in self._links:
             link.notify(method)
 
-    def send_to_all[R: tuple[Any, ...]](self, operation: Operation[R, None], request: R) -> None:
+    def send_to_all[R: tuple[Any, ...]](self, operation: Operation[R, Any], request: R) -> None:
         """Send an informational request to every connected node, ignoring responses and failures."""
         for link in self._links:
             if link.conn is not None:

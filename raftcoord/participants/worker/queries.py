@@ -11,9 +11,11 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal.logs.sanitize import RateLimitedLogger, sanitize_error
 from raftcoord.api.answers import UnreadableAnswer
+from raftcoord.api.messages.inspection import RetryOutcomesRequest
 from raftcoord.api.operations import (
     POSTPONED,
     RESOLVE_BRANCH,
+    RETRY_OUTCOMES,
     STATUS_OF_BRANCH,
     BranchRequest,
     Operation,
@@ -103,6 +105,9 @@ class OutcomeQueries:
                 note(txid, conn, loop_time())
             if error is not None and error.detail.get(AWAITS_LATER_STEP):  # `raftcoord status` then shows the reason
                 self._doubts.record_failure(txid, error.message, loop_time())
+            if error is not None and error.detail.get(IS_DELIVERED) and self._doubts.is_untried_vote(txid):
+                # A node that has taken the outcome over cannot tell it from those that keep failing.
+                self._nodes.send_to_all(RETRY_OUTCOMES, RetryOutcomesRequest(self._instance.name, (txid,)))
             if error is not None and (error.detail.get(AWAITS_LATER_STEP) or error.detail.get(IS_DELIVERED)):
                 self._doubts.retry(txid, loop_time(), len(self._doubts) / _WITHHELD_QUERIES_PER_S)
                 self.schedule()

@@ -287,6 +287,19 @@ async def test_silent_voter_loses_the_branch_after_five_seconds() -> None:
         assert await world.finisher(txid, 0.2) is other
 
 
+async def test_voter_with_a_slow_prepare_is_probed_before_it_counts_as_silent() -> None:
+    async with running() as world:
+        voter = await world.start()
+        voter.prepare_s = 9
+        caller = await Caller.of(world.nodes[-1])
+        caller.begin("call", txid := new_txid(), "stock", 1, 120_000, 20_000).cancel()
+        await asyncio.sleep(0.1)
+        await world.start()
+        await asyncio.sleep(6)
+        await caller.decide(txid, Verdict.ABORT, "stock")
+        assert await world.finisher(txid, 4) is voter
+
+
 async def test_voter_that_is_busy_with_one_function_keeps_the_branch_longer() -> None:
     async with running() as world:
         voter = await world.start()

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftcoord.core.tables.decisions import Decide
+from raftcoord.node.transactions.retry_queue import RetryQueue
 from raftcoord.participants.interface import Prepare, Reply, Request
 from raftcoord.participants.interface.outages import DatabaseBusy
 from raftcoord.types import TxId, Verdict
@@ -125,11 +126,20 @@ async def test_end_of_an_outage_ends_the_pause() -> None:
     async with running(1) as shop:
         shop.error = TimeoutError()
         (instance,) = shop.instances
-        txid = await shop.commit_stuck(10)
         instance.state_trouble = lambda: "the store is down" * bool(shop.failing)
+        txid = await shop.commit_stuck(10)
         await asyncio.sleep(60)
         shop.failing.clear()
         assert await shop.finisher(txid, 6)
+
+
+def test_outage_ends_one_pause_in_each_streak_of_failures() -> None:
+    queue = RetryQueue[str](0.1, running_max=1, tolerated=0)
+    queue.add("order", 2)
+    for at_s, is_resumed in (0, True), (2, False), (600, True):
+        queue.record_failure(at_s, cost_s=1)
+        queue.resume_on_trial(at_s + 1)
+        assert queue.is_due(at_s + 1) == is_resumed
 
 
 @pytest.mark.parametrize("takes_s", [0.001, 2])
@@ -179,6 +189,41 @@ async def test_outcome_of_a_killed_instance_does_not_wait_for_new_stuck_orders(a
         shop.add_stuck(5, 2)
         await voter.worker._nodes.stop()
         assert await shop.finisher(txid, 1)
+
+
+async def test_outcome_of_a_dead_coordinator_does_not_wait_for_new_stuck_orders() -> None:
+    async with running(2) as shop:
+        shop.add_stuck(5, 2)
+        await asyncio.sleep(15)
+        txid = new_txid()
+        await (await Caller.of(shop.nodes[1])).ask("call", txid, "stock", 1, 5_000, 5_000)
+        shop.nodes[0].consensus.log.append(Decide(txid, Verdict.COMMIT, ("stock",), "", "", 0))
+        await asyncio.sleep(3)
+        shop.add_stuck(5, 2)
+        assert await shop.finisher(txid, 10)
+
+
+async def test_one_slow_failure_does_not_wait_for_the_whole_backlog() -> None:
+    async with running(2) as shop:
+        shop.add_stuck(40, 2)
+        await asyncio.sleep(20)
+        txid = await shop.call(at=0)
+        shop.failing[txid] = 2
+        await shop.commit(txid, at=0)
+        await asyncio.sleep(2.2)
+        del shop.failing[txid]
+        assert await shop.finisher(txid, 60)
+
+
+async def test_follower_delivers_if_the_leader_has_only_a_broken_instance() -> None:
+    async with running(2) as shop:
+        broken, healthy = shop.instances
+        await healthy.worker._nodes._links[0].stop()
+        broken.errors = [TimeoutError()] * 1000
+        broken.state_trouble = lambda: "the store is down"
+        shop.store[txid := new_txid()] = None
+        shop.nodes[0].consensus.log.append(Decide(txid, Verdict.COMMIT, ("stock",), "", "", 0))
+        assert await shop.finisher(txid, 40) is healthy
 
 
 @pytest.mark.parametrize("names_it", [True, False])
