@@ -43,7 +43,7 @@ _RECOVERY_S: Final = 3.0
 _TROUBLE_AT_S: Final = 2.0
 _OPERATOR_AFTER_S: Final = 3.0
 _SHORT_PAUSE_COST_S: Final = 0.5
-"""If a failure takes at most this long, its pause ends soon enough without an operator."""
+"""If one attempt of all failing outcomes takes at most this long, the pause ends soon enough without an operator."""
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ class ShopWorkload(Workload):
     def stop(self) -> None:
         super().stop()
         self._store.correct()
-        if self._story.failures and self._story.outcome_s > _SHORT_PAUSE_COST_S:
+        if self._story.failures and self._story.troubled * self._story.outcome_s > _SHORT_PAUSE_COST_S:
             self._world.run(self._start_operator)
 
     def _start_operator(self) -> None:
