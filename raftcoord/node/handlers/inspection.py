@@ -47,6 +47,7 @@ class InspectionRelay:
 
     def _read(self, name: str, instance: int, method: str, params: list[Any], answer: OnAnswer) -> None:
         sessions = [each for each in self._sessions.all_sessions(name) if not each.endpoint.closed]
+        sessions.sort(key=lambda each: not each.keeps_branches)
         header = {"instances": len(sessions)}
         if instance < len(sessions):
             self._relay(sessions[instance], method, params, lambda result: answer(result | header))

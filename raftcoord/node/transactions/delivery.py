@@ -36,7 +36,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import Env
 from raftcoord._internal.logs.sanitize import RateLimitedLogger, sanitize
 from raftcoord.api.messages.client_tags import NO_CLIENT
-from raftcoord.api.messages.voters import NOT_VOTER, OTHERS, RETRY
+from raftcoord.api.messages.voters import NOT_VOTER, OTHERS, RETRY, TXIDS_MAX
 from raftcoord.core.losses import is_from_replaced_store
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE
 from raftcoord.core.repairs import damage_limit_message
@@ -186,7 +186,7 @@ class Delivery:
             route.retry_now(txids)
         if not (txids and all(self.is_awaited(txid, branch) for txid in txids)):
             for session in self.sessions.all_sessions(branch):
-                session.endpoint.notify(RETRY, [])
+                session.endpoint.notify(RETRY, list(txids[:TXIDS_MAX]))
 
     def on_query(
         self, txid: TxId, verdict: Verdict, asker: ParticipantSession, on_result: Callable[[bool], None]
@@ -492,7 +492,7 @@ class _DeliveryQueue:
         events = self._delivery.events
         if events.transactions_wanted:
             events.emit(Delivering(outcome.txid, self._name, outcome.verdict))
-        on_response = partial(self._on_response, session, outcome, outcome.attempt)
+        on_response = partial(self._on_response, session, outcome, outcome.attempt, outcome.asked_at)
         is_conditional = outcome.voter is not None and outcome.voter.is_conditional
         session.endpoint.finish(outcome.txid, outcome.verdict, on_response, is_conditional)
 
@@ -514,7 +514,7 @@ class _DeliveryQueue:
     def _on_timeout(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
         """Send the outcome to another instance, if there is one. After a second slow attempt, that is paced."""
         other = self._delivery.sessions.pick(self._name, but=session, for_outcome=True)
-        if other is None or (other.has_outage and not session.has_outage):
+        if other is None or other.has_outage:
             if outcome.queue is not None and outcome.queue.release(outcome):
                 self._pause_retries(outcome.queue, 0.0 if session.is_silent else self._timers.time() - outcome.asked_at)
             outcome.timer = self._timers.call_after(
@@ -534,7 +534,12 @@ class _DeliveryQueue:
     # -- answers --------------------------------------------------------------------------------------------------
 
     def _on_response(
-        self, session: ParticipantSession, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None
+        self,
+        session: ParticipantSession,
+        outcome: _PendingDelivery,
+        attempt: int,
+        asked_at: float,
+        failure: DeliveryFailure | None,
     ) -> None:
         now = session.responsive_at = self._timers.time()
         session.is_silent = False
@@ -560,6 +565,9 @@ class _DeliveryQueue:
         elif attempt == outcome.attempt and outcome.session is not None:
             self._end_attempt(outcome)
             self._on_failure(outcome, failure)
+        elif failure.code == codes.INTERNAL:  # an attempt that had timed out
+            self._report_postponed(outcome, failure)
+            self._stuck.record_failure(now, now - asked_at)
         self._send_ready()
 
     def _on_failure(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
@@ -599,8 +607,8 @@ class _DeliveryQueue:
         if cost_s is not None:
             outcome.cost_s += max(cost_s, first_ms / 1000)
             delay_ms = max(delay_ms, min(2000 * cost_s, most_ms))  # the requests that have waited go first
-        if outcome.queue is not None:
-            self._pause_retries(outcome.queue, cost_s or 0.0)
+        if outcome.queue is not None or outcome.failures:
+            self._pause_retries(outcome.queue or self._stuck, cost_s or 0.0)
         self._schedule_retry(outcome, delay_ms)
 
     def _pause_retries(self, queue: _Retries, cost_s: float) -> None:

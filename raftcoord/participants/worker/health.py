@@ -214,7 +214,8 @@ class StoreHealth:
         if self._outage_since is not None:
             why = sanitize_error(self.describe_trouble())
             report = report._replace(trouble=why, trouble_ms=int((now - self._outage_since) * 1000))
-        if late := self._doubts.overdue_errors(now):
+        # An instance that hangs cannot sweep, so its list includes the branches that another has finished.
+        if not self._list_hung_calls() and (late := self._doubts.overdue_errors(now)):
             oldest = min(late)
             error = sanitize_error(next(filter(None, late.values()), ""))
             age_ms = max(0, self._instance.env.wall_ms() - oldest.ms)

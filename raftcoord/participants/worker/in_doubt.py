@@ -211,6 +211,14 @@ class InDoubtBranches:
         """Return whether the participant has failed to apply the branch's outcome."""
         return self._doubts[txid].was_attempted
 
+    def forget_attempts(self, txid: TxId, now: float) -> None:
+        """Query a branch that has failed at once, and treat the next attempt as its first."""
+        branch = self._doubts.get(txid)
+        if branch is not None and branch.was_attempted:
+            branch.was_attempted = False
+            branch.query_at = now
+            self._schedule_query(now, txid)
+
     def is_untried_vote(self, txid: TxId) -> bool:
         """Return whether this instance has voted for the branch, and has not failed to apply its outcome."""
         branch = self._doubts.get(txid)

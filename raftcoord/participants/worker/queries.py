@@ -5,6 +5,7 @@ paces its retries as the node does (node/transactions/retry_queue.py).
 """
 
 import logging
+from collections.abc import Sequence
 from concurrent.futures import Executor
 from typing import Any, Final
 
@@ -157,11 +158,16 @@ class OutcomeQueries:
     def on_applied(self, txid: TxId) -> None:
         """Record that the participant has applied an outcome from a query."""
         if self._retry is not None and self._retry[0] == txid:
-            self.end_pause()
+            self.retry_now()
 
-    def end_pause(self) -> None:
-        self._retry = None
-        self._paused_until = 0.0
+    def retry_now(self, txids: Sequence[TxId] = ()) -> None:
+        """Try the outcomes of ``txids`` despite the pause. Without txids, end the pause."""
+        for txid in txids:
+            self._doubts.forget_attempts(txid, loop_time())
+        if not txids:
+            self._retry = None
+            self._paused_until = 0.0
+        self.schedule()
 
     def _pause_after(self, txid: TxId) -> None:
         """Pause if a retry has failed. The other instances retry too, so each gets a part of the time."""

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftcoord import limits
+from raftcoord import AsyncClient, limits
 from raftcoord._internal.env import Env
+from raftcoord.admin.instance_reader import InstanceReader
 from raftcoord.api.messages import voters
 from raftcoord.config import Address
 from raftcoord.core.tables.decisions import Decide
@@ -322,6 +323,18 @@ async def test_voter_that_answers_other_requests_keeps_the_branch_longer() -> No
             await world.commit(each)
         assert await world.finisher(txid, 2.5) is other
         assert {world.store[each] for each in later} == {voter}
+
+
+async def test_operator_lists_the_branches_despite_a_frozen_instance() -> None:
+    async with running("n1", "n2", "n3") as world:
+        frozen = await world.start()
+        txid = await world.call()
+        await world.start()
+        for link in frozen.worker._nodes._links:
+            link.on_request = lambda *_: None
+        addresses = [f"127.0.0.1:{each.node.client_port}" for each in world.nodes]
+        async with AsyncClient.from_addresses(addresses) as client:
+            assert await InstanceReader(client, "stock").list_txids(10) == ([txid], 0)
 
 
 async def test_stop_waits_twenty_seconds_at_most(caplog: pytest.LogCaptureFixture) -> None:

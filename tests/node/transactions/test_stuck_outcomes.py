@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import pytest
@@ -40,6 +41,7 @@ class Shop(World):
         self.failures: list[Attempt] = []
         self.error: Exception = RuntimeError("the provider is down")
         self.free_at = 0.0
+        self.has_lock = True
 
     def make_instance(self) -> Instance:
         return SlowInstance(self)
@@ -75,6 +77,11 @@ class SlowInstance(Instance):
         super().__init__(shop.store, reports_repeats=True)
         self._shop = shop
         self._running: list[tuple[float, Request]] = []
+        self._free_at = 0.0
+
+    def state_trouble(self) -> str:
+        is_hung = not self._shop.has_lock and now() < self._free_at < now() + 25
+        return "a function has exceeded its time limit" * is_hung
 
     def abort(self, txid: TxId) -> None:
         if txid in self._shop.failing:
@@ -84,13 +91,17 @@ class SlowInstance(Instance):
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         shop = self._shop
         for request in batch:
-            shop.free_at = max(shop.free_at, now())
+            if same := [at for at, each in self._running if each == request]:  # a duplicate shares the call
+                self._running.append((same[0], request))
+                continue
+            shop.free_at = max(shop.free_at if shop.has_lock else self._free_at, now())
             if request.txid in shop.failing and not isinstance(request, Prepare):
                 shop.failures.append(Attempt(request.txid, shop.free_at, shop.failing[request.txid]))
                 shop.free_at += shop.failing[request.txid]
+            self._free_at = shop.free_at
             self._running.append((shop.free_at, request))
         due = [request for at, request in self._running if at <= now()]
-        self._running = self._running[len(due) :]
+        self._running = sorted((each for each in self._running if each[0] > now()), key=itemgetter(0))
         return super().run(due)
 
     def due_ms(self) -> int | None:
@@ -234,6 +245,26 @@ async def test_operator_retries_at_once(names_it: bool) -> None:
         del shop.failing[txids[0]]
         await shop.retry(*txids[:names_it])
         assert await shop.finisher(txids[0], 0.1)
+
+
+async def test_operator_names_one_of_the_outcomes_that_no_node_delivers() -> None:
+    async with running(1) as shop:
+        txids = shop.add_stuck(8, 2, is_awaited=False)
+        await asyncio.sleep(90)
+        for txid in txids[:3]:
+            del shop.failing[txid]
+            await shop.retry(txid)
+            assert await shop.finisher(txid, 2.1)
+
+
+async def test_function_that_runs_past_its_limit_in_each_instance_is_paced() -> None:
+    """An instance reports an outage while such a function blocks it, and the function's error comes much later."""
+    async with running(2) as shop:
+        shop.has_lock = False
+        await shop.commit_stuck(30)
+        await asyncio.sleep(40)
+        assert len(shop.failures) == 2
+        assert await shop.measure_share(660) <= 0.1
 
 
 async def test_new_instance_ends_the_pause() -> None:
