@@ -318,7 +318,7 @@ class _DeliveryQueue:
         self._doubtful = _Retries(pause_s_min, running_max=running_max, tolerated=2)
         self._stuck = _Retries(pause_s_min, running_max=_STUCK_IN_FLIGHT_MAX, tolerated=0)
         self._queues = (self._brief, self._doubtful, self._stuck)
-        self._pause_timer: Timer | None = None
+        self._send_timer: Timer | None = None
         self._damaged = 0
         self._waiting = 0
         self.in_flight = 0
@@ -342,7 +342,10 @@ class _DeliveryQueue:
             self._enqueue(outcome)
         if on_acknowledged is not None:
             outcome.on_acknowledged += (on_acknowledged,)
-        self._send_ready()
+        if is_recovered:  # a backlog is queued before its first outcome is chosen
+            self._send_at(self._timers.time())
+        else:
+            self._send_ready()
 
     def retry_now(self, txids: Sequence[TxId] = ()) -> None:
         """Send the outcomes of ``txids`` ahead of all retries. Without txids, end all backoffs and pauses."""
@@ -377,8 +380,8 @@ class _DeliveryQueue:
             self._wait_for_ledger(outcome)
         elif outcome.failures or outcome.is_recovered:
             outcome.queue = self._choose_queue(outcome)
-            is_own_doubtful = outcome.queue is self._doubtful and not outcome.is_recovered
-            outcome.queue.add(outcome, 0 if is_own_doubtful else outcome.failures)  # ahead of an inherited backlog
+            is_urgent = outcome.queue is self._doubtful and not outcome.is_recovered  # ahead of an inherited backlog
+            outcome.queue.add(outcome, outcome.failures, is_urgent=is_urgent)
             self._watch_ledger(outcome)
         else:
             self._ready.add(outcome.client_tag, outcome)
@@ -436,10 +439,13 @@ class _DeliveryQueue:
         queues = [queue for queue in self._queues if queue.count]
         if due := next((queue for queue in queues if queue.is_due(now)), None):
             return due
-        self._timers.cancel(self._pause_timer)
         if pauses := [queue.paused_until for queue in queues if queue.paused_until > now]:
-            self._pause_timer = self._timers.call_at(min(pauses), self._send_ready)
+            self._send_at(min(pauses))
         return None
+
+    def _send_at(self, when: float) -> None:
+        self._timers.cancel(self._send_timer)
+        self._send_timer = self._timers.call_at(when, self._send_ready)
 
     def _end_retries(self, outcome: _PendingDelivery) -> bool:
         """Stop retrying the outcome if it is finished, or if that is another party's work. Return whether it is."""
@@ -516,13 +522,14 @@ class _DeliveryQueue:
         other = self._delivery.sessions.pick(self._name, but=session, for_outcome=True)
         if other is None or other.has_outage:
             if outcome.queue is not None and outcome.queue.release(outcome):
-                self._pause_retries(outcome.queue, 0.0 if session.is_silent else self._timers.time() - outcome.asked_at)
+                cost_s = 0.0 if session.is_silent else self._timers.time() - outcome.asked_at
+                self._pause_retries(outcome.queue, cost_s / session.parallel_calls)
             outcome.timer = self._timers.call_after(
                 self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome, session)
             )
         elif outcome.is_voter_lost and not session.is_silent:
             self._end_attempt(outcome)
-            self._back_off(outcome, self._timers.time() - outcome.asked_at)
+            self._back_off(outcome, session, has_run=True)
         else:
             self._end_attempt(outcome)
             outcome.failures += 1
@@ -560,17 +567,17 @@ class _DeliveryQueue:
             self._delivery.completion.add_participant_commit(outcome.txid, self._name, session.identity)
             self._delivery.completion.add(outcome.txid, self._name)
             if outcome.queue is not None:
-                outcome.queue.record_success()
+                outcome.queue.record_success(outcome)
             self._complete_delivery(outcome)
         elif attempt == outcome.attempt and outcome.session is not None:
             self._end_attempt(outcome)
-            self._on_failure(outcome, failure)
+            self._on_failure(outcome, session, failure)
         elif failure.code == codes.INTERNAL:  # an attempt that had timed out
             self._report_postponed(outcome, failure)
-            self._stuck.record_failure(now, now - asked_at)
+            self._stuck.record_failure(now, (now - asked_at) / session.parallel_calls)
         self._send_ready()
 
-    def _on_failure(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
+    def _on_failure(self, outcome: _PendingDelivery, session: ParticipantSession, error: DeliveryFailure) -> None:
         if error.code == NOT_VOTER:
             self._ready.add(outcome.client_tag, outcome)
         elif (outcome.verdict, error.code) == _ABORT_AFTER_COMMIT and self._is_forgotten(outcome.txid):
@@ -578,12 +585,11 @@ class _DeliveryQueue:
         elif _is_damage(outcome.verdict, error):
             self._record_damage(outcome, error)
             if outcome.queue is not None:  # no function has run, so the queue need not pause
-                outcome.queue.record_success()
-            self._schedule_retry(outcome, self._bounds.damage_retry_ms)
+                outcome.queue.record_success(outcome)
+            self._schedule_retry(outcome, self._bounds.damage_retry_ms / 1000)
         else:
             self._report_postponed(outcome, error)
-            has_run = error.code == codes.INTERNAL
-            self._back_off(outcome, self._timers.time() - outcome.asked_at if has_run else None)
+            self._back_off(outcome, session, has_run=error.code == codes.INTERNAL)
 
     def _report_postponed(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         events = self._delivery.events
@@ -599,29 +605,32 @@ class _DeliveryQueue:
                 FAILING_OUTCOME_ADVICE,
             )
 
-    def _back_off(self, outcome: _PendingDelivery, cost_s: float | None) -> None:
-        """Schedule the next attempt. ``cost_s`` is None if the last one has not occupied the participant."""
-        first_ms = self._bounds.delivery_retry_ms_min
-        most_ms = self._bounds.delivery_retry_ms_max
-        delay_ms: float = backoff(outcome.failures, first_ms, most_ms)
-        if cost_s is not None:
-            outcome.cost_s += max(cost_s, first_ms / 1000)
-            delay_ms = max(delay_ms, min(2000 * cost_s, most_ms))  # the requests that have waited go first
-        if outcome.queue is not None or outcome.failures:
-            self._pause_retries(outcome.queue or self._stuck, cost_s or 0.0)
-        self._schedule_retry(outcome, delay_ms)
+    def _back_off(self, outcome: _PendingDelivery, session: ParticipantSession, *, has_run: bool) -> None:
+        """Schedule the next attempt. ``has_run`` is whether the last one has occupied the instance."""
+        first_s = self._bounds.delivery_retry_ms_min / 1000
+        most_s = self._bounds.delivery_retry_ms_max / 1000
+        took_s = self._timers.time() - outcome.asked_at if has_run else 0.0
+        cost_s = took_s / session.parallel_calls
+        if has_run:
+            outcome.cost_s += max(took_s, first_s)
+        if outcome.queue is not None:
+            self._pause_retries(outcome.queue, cost_s)
+        is_stuck = outcome.failures and outcome.cost_s >= _STUCK_S
+        if is_stuck and outcome.queue is not self._stuck and not self._stuck.count:  # its first pause there
+            self._stuck.record_failure(self._timers.time(), cost_s)
+        rest_s = min(cost_s, most_s / 2)  # the requests that have waited go first
+        self._schedule_retry(outcome, backoff(outcome.failures, first_s, most_s), rest_s)
 
     def _pause_retries(self, queue: _Retries, cost_s: float) -> None:
         """Record a failed attempt of ``queue``. Stuck outcomes get only the time that the other retries leave."""
         queue.record_failure(self._timers.time(), cost_s)
-        if queue is not self._stuck:
-            self._stuck.record_failure(self._timers.time(), cost_s)
+        self._stuck.paused_until = max(self._stuck.paused_until, queue.paused_until)
 
-    def _schedule_retry(self, outcome: _PendingDelivery, delay_ms: float) -> None:
+    def _schedule_retry(self, outcome: _PendingDelivery, delay_s: float, delay_s_min: float = 0.0) -> None:
         outcome.failures += 1
         self._leave_queue(outcome)
-        jittered_ms = delay_ms * (0.5 + self._delivery.env.rng.random() / 2)
-        outcome.timer = self._timers.call_after(jittered_ms, partial(self._retry, outcome))
+        jittered_s = delay_s * (0.5 + self._delivery.env.rng.random() / 2)
+        outcome.timer = self._timers.call_after(1000 * max(jittered_s, delay_s_min), partial(self._retry, outcome))
 
     def _record_damage(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         what = f"told to {_VERB_BY_VERDICT[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"

@@ -26,8 +26,12 @@ class RetryQueue[T]:
         self._pause_s_min = pause_s_min
         self._running_max = running_max
         self._tolerated = tolerated
-        self._by_rank: list[OrderedDict[T, None]] = [OrderedDict() for _ in range(_RANKS)]
-        self._running: set[T] = set()
+        self._urgent: OrderedDict[T, None] = OrderedDict()
+        self._by_failures = [OrderedDict[T, None]() for _ in range(_RANKS)]
+        self._by_rank = [self._urgent, *self._by_failures]
+        self._running: dict[T, bool] = {}
+        """Whether each running item was the newest of its rank."""
+        self._takes_newest = True
         self._successes = 0
         """The successes since the last failure, or since the queue was idle."""
         self._failures = 0
@@ -37,10 +41,12 @@ class RetryQueue[T]:
         """The number of items that wait."""
         self.paused_until = 0.0
 
-    def add(self, item: T, failures: int) -> None:
+    def add(self, item: T, failures: int, *, is_urgent: bool = False) -> None:
         if not (self.count or self._running):
             self._successes = 0
-        self._by_rank[min(failures, _RANKS - 1)][item] = None
+            self._takes_newest = True
+        items = self._urgent if is_urgent else self._by_failures[min(failures, _RANKS - 1)]
+        items[item] = None
         self.count += 1
 
     def is_due(self, now: float) -> bool:
@@ -51,12 +57,16 @@ class RetryQueue[T]:
     def pop(self) -> T:
         """Return the next item, which counts as running until ``release`` is called.
 
-        Of those that have not failed here, the newest goes first, because a stuck outcome is usually an old one.
+        Those that have not failed here are taken from both ends, until one end succeeds. Stuck outcomes are usually
+        neighbours, either the oldest or the newest.
         """
         items = next(filter(None, self._by_rank))
-        item, _ = items.popitem(last=items is self._by_rank[0])
+        is_newest = items is self._by_failures[0] and self._takes_newest
+        item, _ = items.popitem(last=is_newest)
         self.count -= 1
-        self._running.add(item)
+        self._running[item] = is_newest
+        if not self._successes:
+            self._takes_newest = not is_newest
         return item
 
     def remove(self, item: T) -> bool:
@@ -70,11 +80,10 @@ class RetryQueue[T]:
 
     def release(self, item: T) -> bool:
         """Stop counting ``item`` as running, and return whether it was."""
-        was_running = item in self._running
-        self._running.discard(item)
-        return was_running
+        return self._running.pop(item, None) is not None
 
-    def record_success(self) -> None:
+    def record_success(self, item: T) -> None:
+        self._takes_newest = self._running.get(item, self._takes_newest)
         self._successes += 1
         self._is_on_trial = False
         self.resume()

@@ -155,6 +155,9 @@ class Participant(abc.ABC):
     _reports_repeats = False
     """Whether ``prepare`` always returns a RepeatedVote for a branch that was already prepared."""
 
+    _parallel_calls = 1
+    """How many requests the participant serves at once. One that fails slowly occupies only a part of it."""
+
     _calls_service = False
     """Whether the participant is a RemoteStep, whose effects are outside its own store."""
 

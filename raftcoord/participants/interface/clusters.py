@@ -90,6 +90,7 @@ class ClusterPart(Participant):
         self._whole = whole
         self._can_return_payloads = whole._can_return_payloads
         self._reports_repeats = whole._reports_repeats
+        self._parallel_calls = whole._parallel_calls
         self._calls_service = whole._calls_service
         self._name = name
         self._is_first = is_first

@@ -199,7 +199,7 @@ class ManagedParticipant(SeveralClusters):
         self._invalid_payloads = 0
         self._refusing_since_ms = math.inf
         self._has_threads = self.concurrency > 1
-        threads = max(self.concurrency, 1)
+        self._parallel_calls = threads = max(self.concurrency, 1)
         self._calls = RunningCalls(threads)
         self._request_dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
 

@@ -47,7 +47,8 @@ class NodeLinks:
         self._tally = tally
         self._listener = listener
         self._keyring = keyring
-        self._hello = {"name": instance.name, "instance": instance.id}
+        self._hello: dict[str, Any] = {"name": instance.name, "instance": instance.id}
+        self._hello[voters.PARALLEL_CALLS] = instance.participant._parallel_calls
         if instance.cluster_name:
             self._hello["cluster_name"] = instance.cluster_name
         if instance.participant._calls_service:
@@ -69,7 +70,7 @@ class NodeLinks:
         tls = None if self._keyring is None else self._keyring.dialer()
         return WorkerLink(endpoint, self._instance.label, self._build_hello, self._instance.env, self._listener, tls)
 
-    def _build_hello(self) -> dict[str, str]:
+    def _build_hello(self) -> dict[str, Any]:
         return self._hello if self._keyring is None else self._hello | self._keyring.hello_fields
 
     def add_to_hello(self, **fields: str) -> None:

@@ -175,7 +175,8 @@ class OutcomeQueries:
             now = loop_time()
             cost_s = 0.0 if self._health.is_in_outage() else now - self._retry[1]
             self._retry = None
-            self._paused_until = now + limits.RETRY_PAUSE_FACTOR * cost_s * (1 + self._nodes.others)
+            share = self._instance.participant._parallel_calls / (1 + self._nodes.others)
+            self._paused_until = now + limits.RETRY_PAUSE_FACTOR * cost_s / share
 
     async def check_history(self, executor: Executor) -> None:
         """Check that the store has lost no commits, and only then cancel the forgotten branches.

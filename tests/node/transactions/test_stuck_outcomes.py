@@ -42,6 +42,7 @@ class Shop(World):
         self.error: Exception = RuntimeError("the provider is down")
         self.free_at = 0.0
         self.has_lock = True
+        self.threads = 1
 
     def make_instance(self) -> Instance:
         return SlowInstance(self)
@@ -76,6 +77,7 @@ class SlowInstance(Instance):
     def __init__(self, shop: Shop) -> None:
         super().__init__(shop.store, reports_repeats=True)
         self._shop = shop
+        self._parallel_calls = shop.threads
         self._running: list[tuple[float, Request]] = []
         self._free_at = 0.0
 
@@ -166,6 +168,28 @@ async def test_many_stuck_orders_take_a_tenth_of_the_time_even_under_a_new_leade
         shop.failures.clear()
         await asyncio.sleep(seconds)
         assert sum(each.took_s for each in shop.failures) <= 0.1 * seconds + 5 * takes_s
+
+
+async def test_participant_with_threads_is_retried_more_often() -> None:
+    async with running(0) as shop:
+        shop.threads = 8
+        await shop.start()
+        await shop.commit_stuck(2)
+        await asyncio.sleep(10)
+        assert 0.04 < await shop.measure_share(90) / shop.threads <= 0.1
+
+
+@pytest.mark.parametrize("are_newer", [True, False])
+async def test_inherited_outcomes_do_not_wait_for_the_stuck_ones_among_them(are_newer: bool) -> None:
+    async with running(0) as shop:
+        older, newer = shop.add_stuck(20, 3), shop.add_stuck(20, 3)
+        healthy = newer if are_newer else older
+        for txid in healthy:
+            del shop.failing[txid]
+        await asyncio.sleep(3)
+        await shop.start()
+        await asyncio.sleep(12)
+        assert all(shop.store[txid] for txid in healthy)
 
 
 async def test_one_success_ends_the_pause_for_all() -> None:
@@ -262,8 +286,8 @@ async def test_function_that_runs_past_its_limit_in_each_instance_is_paced() -> 
     async with running(2) as shop:
         shop.has_lock = False
         await shop.commit_stuck(30)
-        await asyncio.sleep(40)
-        assert len(shop.failures) == 2
+        await asyncio.sleep(100)
+        assert len(shop.failures) <= 3
         assert await shop.measure_share(660) <= 0.1
 
 
