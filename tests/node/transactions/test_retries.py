@@ -305,6 +305,19 @@ async def test_wait_ends_soon_after_caller_disconnects(keeps_it: str) -> None:
         assert decision.verdict is Verdict.ABORT
 
 
+async def test_abandoned_request_that_has_not_begun_aborts_nothing() -> None:
+    """Its caller may have moved to another node."""
+    async with open_shop() as shop:
+        shop.payment.conns[0].close("the network has failed")
+        caller = await Caller.of(shop.first)
+        caller.begin("saga", txid := TxId.new(), {"orders": 1, "payment": 2}, 20_000, "decided").cancel()
+        await asyncio.sleep(0.1)
+        caller.conn.close("the network has failed")
+        await asyncio.sleep(ABANDONED_S + 1)
+        assert not shop.first.node.transactions.running
+        assert shop.first.decision(txid) is None
+
+
 async def test_tries_during_outage_end_after_caller_disconnects() -> None:
     async with open_shop(prepare=BUSY) as shop:
         await shop.payment.ask("report", "payment", 2 * shop.payment.instance, "the store is down")
