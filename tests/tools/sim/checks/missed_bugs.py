@@ -23,7 +23,7 @@ from raftcoord.core.tables.locks import LockTable
 from raftcoord.core.tables.table import TableChange
 from raftcoord.errors import Unavailable
 from raftcoord.node.participants.sessions import Sessions
-from raftcoord.node.transactions.delivery import _DeliveryQueue
+from raftcoord.node.transactions.delivery_queue import DeliveryQueue
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.sqlite.locks import Locks
 from raftcoord.storage import snapshot
@@ -232,8 +232,8 @@ def _leak_in_flight_count(self: Any, outcome: Any, session: Any) -> None:
     _overdue(self, outcome, session)
 
 
-_overdue = _DeliveryQueue._on_timeout
-plant("an overdue delivery keeps its place", (_DeliveryQueue, "_on_timeout", _leak_in_flight_count))
+_overdue = DeliveryQueue._on_timeout
+plant("an overdue delivery keeps its place", (DeliveryQueue, "_on_timeout", _leak_in_flight_count))
 
 
 def _any_session(self: Any, name: str, *, but: Any = None, for_outcome: bool = False) -> Any:

@@ -7,7 +7,7 @@ from raftcoord.core.protocols.results import resolve_references
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import Ballot
 from raftcoord.node.handlers.requests import RequestHandlers
-from raftcoord.node.transactions.delivery import Delivery, _DeliveryQueue
+from raftcoord.node.transactions.delivery import Delivery, DeliveryQueue
 from raftcoord.node.transactions.running import RunningTransaction
 from raftcoord.tools.sim.sagas import SteppingBank
 from tests.consensus.injected_bugs import Plant, replacing
@@ -39,7 +39,7 @@ PLANTS: dict[str, Plant] = {
     "all steps are begun at once": replacing((Saga, "_request_votes", _prepare_all_steps)),
     "a saga goes on after its abort": replacing((RunningTransaction, "_build_step_payload", _continue_after_abort)),
     "a step is not taken back": replacing((SteppingBank, "abort", _abort_without_undo)),
-    "a node delivers undos in any order": replacing((_DeliveryQueue, "_enqueue", _queue_at_once)),
+    "a node delivers undos in any order": replacing((DeliveryQueue, "_enqueue", _queue_at_once)),
     "a step that asks is undone at once": replacing(
         (RequestHandlers, "_withhold_early_abort", _answer_at_once),
         (Delivery, "on_query", lambda self, txid, verdict, asker, on_result: on_result(False)),
