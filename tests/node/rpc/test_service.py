@@ -219,6 +219,7 @@ async def test_branch_commits_only_if_decision_names_it() -> None:
     async with serving_one() as served:
         a, b, txid = await Bank("a").join(served), await Bank("b").join(served), new_txid()
         served.consensus.log.append(Decide(txid, Verdict.COMMIT, ("a",), "", "", 0))
+        await async_until(lambda: served.consensus.ledger.open_count == 0)  # until then, the node delivers it
         for method, params in [("status", []), ("resolve", [5000])]:
             assert (await a.ask(method, txid, "a", *params))[0] == State.COMMITTED
             answer = await b.ask(method, txid, "b", *params)
