@@ -49,8 +49,8 @@ _ABORT_AFTER_COMMIT: Final = (Verdict.ABORT, "already_committed")
 _DAMAGE_RESPONSES: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMIT}
 _RECORD_DEADLINE_MS: Final = 5_000
 
-_STUCK_S: Final = 1.0
-"""The cost of failed attempts from which an outcome counts as slow (s). Each counts as at least one backoff."""
+_STUCK_S: Final = 0.5
+"""The cost of failed attempts from which an outcome counts as slow (s). Each counts as at least a tenth of it."""
 
 _STUCK_IN_FLIGHT_MAX: Final = 8
 """Stuck outcomes may all fail slowly again, so few are sent together even after several have succeeded."""
@@ -67,7 +67,8 @@ class _PendingDelivery:
     queue of its current or next attempt. ``is_waiting`` is true while only a change of the ledger can continue it.
 
     ``is_searched`` is true once ``voter`` has the search's result for the next attempt. ``is_voter_lost`` is true once
-    the request has been left unanswered.
+    the request has been left unanswered. ``silent_attempt`` is the last attempt whose instance has stopped responding.
+    Its duration is not the cost of a function.
     """
 
     __slots__ = (
@@ -86,6 +87,7 @@ class _PendingDelivery:
         "on_acknowledged",
         "queue",
         "session",
+        "silent_attempt",
         "timer",
         "txid",
         "verdict",
@@ -104,6 +106,7 @@ class _PendingDelivery:
         self.queue: _Retries | None = None
         self.is_waiting = False
         self.attempt = 0
+        self.silent_attempt = 0
         self.failures = 0
         self.cost_s = 0.0
         self.is_damaged = False
@@ -329,6 +332,8 @@ class DeliveryQueue:
             outcome.timer = self._timers.call_at(check_at, partial(self._check_instance, outcome, session, since))
         else:
             session.is_silent = now >= silent_at
+            if session.is_silent:
+                outcome.silent_attempt = outcome.attempt
             self._on_timeout(outcome, session)
 
     def _on_timeout(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
@@ -386,7 +391,7 @@ class DeliveryQueue:
         elif attempt == outcome.attempt and outcome.session is not None:
             self._end_attempt(outcome)
             self._on_failure(outcome, session, failure)
-        elif failure.code == codes.INTERNAL:  # an attempt that had timed out
+        elif failure.code == codes.INTERNAL and attempt > outcome.silent_attempt:  # an attempt that had timed out
             self._report_postponed(outcome, failure)
             self._stuck.record_failure(now, (now - asked_at) / session.parallel_calls)
         self._send_ready()
@@ -403,7 +408,8 @@ class DeliveryQueue:
             self._schedule_retry(outcome, self._bounds.damage_retry_ms / 1000)
         else:
             self._report_postponed(outcome, error)
-            self._back_off(outcome, session, has_run=error.code == codes.INTERNAL)
+            has_run = error.code == codes.INTERNAL and outcome.attempt > outcome.silent_attempt
+            self._back_off(outcome, session, has_run=has_run)
 
     def _report_postponed(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         events = self._delivery.events
@@ -426,7 +432,7 @@ class DeliveryQueue:
         took_s = self._timers.time() - outcome.asked_at if has_run else 0.0
         cost_s = took_s / session.parallel_calls
         if has_run:
-            outcome.cost_s += max(took_s, first_s)
+            outcome.cost_s += max(took_s, _STUCK_S / 10)
         if outcome.queue is not None:
             self._pause_retries(outcome.queue, cost_s)
         is_stuck = outcome.failures and outcome.cost_s >= _STUCK_S

@@ -291,6 +291,24 @@ async def test_function_that_runs_past_its_limit_in_each_instance_is_paced() -> 
         assert await shop.measure_share(660) <= 0.1
 
 
+async def test_time_in_which_an_instance_was_frozen_causes_no_pause() -> None:
+    async with running(2) as shop:
+        txid = await shop.call(at=0)
+        shop.failing[txid] = 1
+        (voter,) = [each for each in shop.instances if txid in each.voted]
+        link = voter.worker._nodes._links[0]
+        received: list[tuple[Any, ...]] = []
+        link.on_request = lambda *request: received.append(request)
+        await shop.commit(txid, at=0)
+        await asyncio.sleep(20)
+        del link.on_request
+        for request in received:
+            link.on_request(*request)
+        await asyncio.sleep(3)
+        shop.failing.clear()
+        assert await shop.finisher(txid, 25)
+
+
 async def test_new_instance_ends_the_pause() -> None:
     async with running(1) as shop:
         txid = await shop.commit_stuck(10)
