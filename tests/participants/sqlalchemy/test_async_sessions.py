@@ -711,6 +711,7 @@ def test_stop_does_not_block_the_servers_loop(
             stop()
             is_stopped.set()
             assert await submit
+        await asyncio.to_thread(stop)  # aiosqlite can hang if asyncio.run cancels the closing of a connection
 
     asyncio.run(lifespan())
     assert "raftcoord participant shop" not in [each.name for each in threading.enumerate()]
