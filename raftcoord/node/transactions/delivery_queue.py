@@ -67,8 +67,10 @@ class _PendingDelivery:
     queue of its current or next attempt. ``is_waiting`` is true while only a change of the ledger can continue it.
 
     ``is_searched`` is true once ``voter`` has the search's result for the next attempt. ``is_voter_lost`` is true once
-    the request has been left unanswered. ``silent_attempt`` is the last attempt whose instance has stopped responding.
-    Its duration is not the cost of a function.
+    the request has been left unanswered.
+
+    A late error of an attempt up to ``excused_attempt`` causes no pause. Its instance was silent, or a later attempt
+    has shown what the function costs, so the request has spent its time in a queue.
     """
 
     __slots__ = (
@@ -77,6 +79,7 @@ class _PendingDelivery:
         "attempt",
         "client_tag",
         "cost_s",
+        "excused_attempt",
         "failures",
         "is_damaged",
         "is_recorded",
@@ -87,7 +90,6 @@ class _PendingDelivery:
         "on_acknowledged",
         "queue",
         "session",
-        "silent_attempt",
         "timer",
         "txid",
         "verdict",
@@ -106,7 +108,7 @@ class _PendingDelivery:
         self.queue: _Retries | None = None
         self.is_waiting = False
         self.attempt = 0
-        self.silent_attempt = 0
+        self.excused_attempt = 0
         self.failures = 0
         self.cost_s = 0.0
         self.is_damaged = False
@@ -333,7 +335,7 @@ class DeliveryQueue:
         else:
             session.is_silent = now >= silent_at
             if session.is_silent:
-                outcome.silent_attempt = outcome.attempt
+                outcome.excused_attempt = outcome.attempt
             self._on_timeout(outcome, session)
 
     def _on_timeout(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
@@ -391,7 +393,8 @@ class DeliveryQueue:
         elif attempt == outcome.attempt and outcome.session is not None:
             self._end_attempt(outcome)
             self._on_failure(outcome, session, failure)
-        elif failure.code == codes.INTERNAL and attempt > outcome.silent_attempt:  # an attempt that had timed out
+            outcome.excused_attempt = attempt
+        elif failure.code == codes.INTERNAL and attempt > outcome.excused_attempt:  # an attempt that had timed out
             self._report_postponed(outcome, failure)
             self._stuck.record_failure(now, (now - asked_at) / session.parallel_calls)
         self._send_ready()
@@ -408,7 +411,7 @@ class DeliveryQueue:
             self._schedule_retry(outcome, self._bounds.damage_retry_ms / 1000)
         else:
             self._report_postponed(outcome, error)
-            has_run = error.code == codes.INTERNAL and outcome.attempt > outcome.silent_attempt
+            has_run = error.code == codes.INTERNAL and outcome.attempt > outcome.excused_attempt
             self._back_off(outcome, session, has_run=has_run)
 
     def _report_postponed(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:

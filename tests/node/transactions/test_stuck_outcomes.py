@@ -13,6 +13,7 @@ from raftcoord.core.tables.decisions import Decide
 from raftcoord.node.transactions.retry_queue import RetryQueue
 from raftcoord.participants.interface import Prepare, Reply, Request
 from raftcoord.participants.interface.outages import DatabaseBusy
+from raftcoord.rpc.connection import Connection
 from raftcoord.types import TxId, Verdict
 from tests.node.participants import test_voters
 from tests.node.participants.test_voters import Instance, World
@@ -291,16 +292,25 @@ async def test_function_that_runs_past_its_limit_in_each_instance_is_paced() -> 
         assert await shop.measure_share(660) <= 0.1
 
 
-async def test_time_in_which_an_instance_was_frozen_causes_no_pause() -> None:
+@pytest.mark.parametrize("fault", ["frozen", "hung"])
+async def test_time_in_the_queue_of_a_stalled_instance_causes_no_pause(fault: str) -> None:
     async with running(2) as shop:
         txid = await shop.call(at=0)
         shop.failing[txid] = 1
         (voter,) = [each for each in shop.instances if txid in each.voted]
         link = voter.worker._nodes._links[0]
         received: list[tuple[Any, ...]] = []
-        link.on_request = lambda *request: received.append(request)
+        serve = link.on_request
+
+        def hold(conn: Connection, number: int, method: str, params: list[Any]) -> None:
+            if fault == "hung" and method != "commit":
+                serve(conn, number, method, params)
+            else:
+                received.append((conn, number, method, params))
+
+        link.on_request = hold
         await shop.commit(txid, at=0)
-        await asyncio.sleep(20)
+        await asyncio.sleep(25)
         del link.on_request
         for request in received:
             link.on_request(*request)
