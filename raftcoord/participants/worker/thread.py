@@ -63,15 +63,11 @@ def _run_call(future: asyncio.Future[Any], function: Callable[..., Any], argumen
             raise
 
 
-def abandon_threads(name: str) -> None:
-    """Keep the exit from waiting for the daemon threads of one participant, whose names begin with ``name``."""
-
-    def is_own(thread: threading.Thread) -> bool:
-        return thread.name == name or thread.name.startswith((f"{name} ", f"{name}_"))
-
-    _started.difference_update([each for each in _started if is_own(each._thread)])
+def abandon_threads() -> None:
+    """Keep the exit from waiting for the daemon threads of executors, such as all those of ``serve_in_thread``."""
+    _started.difference_update([each for each in _started if each._thread.daemon])
     pooled: dict[threading.Thread, object] = vars(pool_module)["_threads_queues"]
-    for thread in filter(is_own, list(pooled)):
+    for thread in [each for each in list(pooled) if each.daemon]:
         del pooled[thread]
 
 

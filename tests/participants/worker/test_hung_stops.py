@@ -18,7 +18,7 @@ from tests.support.until import until
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts a node and a participant")]
 
 PROGRAM = """
-import atexit, os, signal, sys, threading
+import asyncio, atexit, os, signal, sys, threading
 from pathlib import Path
 
 from raftcoord.participants import serve
@@ -34,6 +34,8 @@ class Stock(DatabaseParticipant):
 
     def reserve(self, db, payload):
         Path("hangs").touch()
+        if name.startswith("exit-async"):
+            return asyncio.to_thread(threading.Event().wait)
         threading.Event().wait()
 
     def confirm(self, db, payload): ...
@@ -100,11 +102,14 @@ def test_second_signal_ends_the_process(own_config: Config, tmp_path: Path, runn
         assert process.wait(20) == (0 if runner == "thread" else 128 + signal.SIGTERM)
 
 
-@pytest.mark.parametrize("threads", [pytest.param(1, marks=pytest.mark.nightly), 2])
+@pytest.mark.parametrize(
+    ("runner", "threads"),
+    [*(pytest.param("exit", each, marks=pytest.mark.nightly) for each in (1, 2)), ("exit-async", 2)],
+)
 def test_exit_waits_for_a_participant_thread_only_until_its_limit(
-    own_config: Config, tmp_path: Path, threads: int
+    own_config: Config, tmp_path: Path, runner: str, threads: int
 ) -> None:
-    with run_hung(own_config, tmp_path, "exit", threads) as process:
+    with run_hung(own_config, tmp_path, runner, threads) as process:
         process.terminate()
         assert process.wait(20) == 0
     assert (tmp_path / "exited").exists()
