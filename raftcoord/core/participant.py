@@ -56,6 +56,9 @@ AWAITS_LATER_STEP: Final = "awaits_later_step"
 IS_DELIVERED: Final = "is_delivered"
 """The detail key of the ``unavailable`` error with which a node withholds an outcome that the nodes deliver."""
 
+TOOK_MS: Final = "took_ms"
+"""The detail key of a failed outcome's error with the time for which it has occupied the instance, if that is known."""
+
 FAILING_OUTCOME_SECTION: Final = "'A confirm that always fails' in the troubleshooting guide"
 LOSS_ADVICE: Final = (
     "More may be lost than is listed, so compare the whole store before you acknowledge this; see 'A store has lost "

@@ -3,9 +3,9 @@
 Each outcome is sent to its branch until the branch acknowledges it. The outcomes of different clients take turns.
 Each participant has its own queue (delivery_queue.py).
 
-One party retries a failing outcome. While the ledger awaits the branch, that is the coordinator for a moment, and then
-the leader. If no instance is connected to the leader, it is a node that an instance has queried. Any other outcome is
-retried by the instances (participants/worker/queries.py).
+One party retries a failing outcome. While the ledger awaits the branch, that is the leader. If no working instance is
+connected to the leader, it is a node that an instance has queried. Any other outcome is retried by the instances
+(participants/worker/queries.py).
 
 An outcome goes to the instance that voted (participants/voters.py). Any instance can get it if the voter has
 disconnected, reports an outage, has stopped answering, or has given up the branch after several failures.
@@ -84,6 +84,8 @@ class Delivery:
 
     def retry_now(self, branch: str, txids: Sequence[TxId]) -> None:
         """Send the outcomes of ``txids`` at once. Without txids, end the pauses between the retries of ``branch``."""
+        for txid in txids:
+            self._take_over(txid, branch)
         if route := self._routes.get(branch):
             route.retry_now(txids)
         if not (txids and all(self.is_awaited(txid, branch) for txid in txids)):
@@ -120,8 +122,7 @@ class Delivery:
 
         def handle() -> None:
             if self.is_awaited(txid, asker.name):
-                if not self.is_left_to_leader(asker.name):
-                    self.deliver(txid, verdict, asker.name, is_recovered=True)
+                self._take_over(txid, asker.name)
                 respond(True)
             elif needs_search():
                 self.voters.search(asker.name, txid, on_voter, is_aborted=verdict is Verdict.ABORT)
@@ -132,6 +133,13 @@ class Delivery:
             self.timers.call_after(2 * self.voters.compute_poll_interval_ms(asker.name), handle)
         else:
             handle()
+
+    def _take_over(self, txid: TxId, branch: str) -> None:
+        """Deliver an outcome that the ledger awaits, unless that is left to the leader."""
+        decision = self.replica.ledger.open_decision(txid)
+        can_deliver = self.sessions.is_connected(branch) and not self.is_left_to_leader(branch)
+        if decision is not None and branch in decision.outstanding and can_deliver:
+            self.deliver(txid, decision.verdict, branch, is_recovered=True)
 
     def is_left_to_leader(self, branch: str) -> bool:
         """Return whether another node is the leader, and can deliver the outcomes of ``branch``."""

@@ -60,6 +60,11 @@ def _is_damage(verdict: Verdict, failure: DeliveryFailure) -> bool:
     return failure.is_lost or (verdict, failure.code) in _DAMAGE_RESPONSES
 
 
+def _measure_s(failure: DeliveryFailure, elapsed_s: float) -> float:
+    """Return for how long a failed attempt has occupied its instance."""
+    return elapsed_s if failure.took_s is None else min(failure.took_s, elapsed_s)
+
+
 class _PendingDelivery:
     """The delivery of one outcome to one branch.
 
@@ -74,7 +79,6 @@ class _PendingDelivery:
     """
 
     __slots__ = (
-        "added_at",
         "asked_at",
         "attempt",
         "client_tag",
@@ -96,11 +100,10 @@ class _PendingDelivery:
         "voter",
     )
 
-    def __init__(self, txid: TxId, verdict: Verdict, client_tag: int, added_at: float, is_recovered: bool) -> None:
+    def __init__(self, txid: TxId, verdict: Verdict, client_tag: int, is_recovered: bool) -> None:
         self.txid = txid
         self.verdict = verdict
         self.client_tag = client_tag
-        self.added_at = added_at
         self.is_recovered = is_recovered
         self.on_acknowledged: tuple[OnAcknowledged, ...] = ()
         self.session: ParticipantSession | None = None
@@ -152,7 +155,7 @@ class DeliveryQueue:
     ) -> None:
         outcome = self.pending.get(txid)
         if outcome is None:
-            outcome = _PendingDelivery(txid, verdict, client_tag, self._timers.time(), is_recovered)
+            outcome = _PendingDelivery(txid, verdict, client_tag, is_recovered)
             self.pending[txid] = outcome
             self._enqueue(outcome)
             if len(self.pending) > self._bounds.deliveries_pending_max:
@@ -275,8 +278,7 @@ class DeliveryQueue:
         if not (outcome.cost_s or outcome.is_damaged or outcome.is_recovered):  # the participant has not tried it yet
             return False
         if delivery.is_awaited(outcome.txid, self._name):
-            has_leader_begun = self._timers.time() > outcome.added_at + self._bounds.redrive_every_ms / 1000
-            is_handed_over = has_leader_begun and delivery.is_left_to_leader(self._name)
+            is_handed_over = delivery.is_left_to_leader(self._name)
         else:  # the instance whose function has failed queries it again
             is_handed_over = outcome.cost_s > 0 and not outcome.on_acknowledged
         if is_handed_over and outcome.on_acknowledged:
@@ -350,7 +352,7 @@ class DeliveryQueue:
             )
         elif outcome.is_voter_lost and not session.is_silent:
             self._end_attempt(outcome)
-            self._back_off(outcome, session, has_run=True)
+            self._back_off(outcome, session, self._timers.time() - outcome.asked_at)
         else:
             self._end_attempt(outcome)
             outcome.failures += 1
@@ -396,7 +398,7 @@ class DeliveryQueue:
             outcome.excused_attempt = attempt
         elif failure.code == codes.INTERNAL and attempt > outcome.excused_attempt:  # an attempt that had timed out
             self._report_postponed(outcome, failure)
-            self._stuck.record_failure(now, (now - asked_at) / session.parallel_calls)
+            self._stuck.record_failure(now, _measure_s(failure, now - asked_at) / session.parallel_calls)
         self._send_ready()
 
     def _on_failure(self, outcome: _PendingDelivery, session: ParticipantSession, error: DeliveryFailure) -> None:
@@ -412,7 +414,8 @@ class DeliveryQueue:
         else:
             self._report_postponed(outcome, error)
             has_run = error.code == codes.INTERNAL and outcome.attempt > outcome.excused_attempt
-            self._back_off(outcome, session, has_run=has_run)
+            took_s = _measure_s(error, self._timers.time() - outcome.asked_at)
+            self._back_off(outcome, session, took_s if has_run else None)
 
     def _report_postponed(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         events = self._delivery.events
@@ -428,13 +431,13 @@ class DeliveryQueue:
                 FAILING_OUTCOME_ADVICE,
             )
 
-    def _back_off(self, outcome: _PendingDelivery, session: ParticipantSession, *, has_run: bool) -> None:
-        """Schedule the next attempt. ``has_run`` is whether the last one has occupied the instance."""
+    def _back_off(self, outcome: _PendingDelivery, session: ParticipantSession, took_s: float | None) -> None:
+        """Schedule the next attempt. ``took_s`` is None if the last one has not occupied the instance."""
         first_s = self._bounds.delivery_retry_ms_min / 1000
         most_s = self._bounds.delivery_retry_ms_max / 1000
-        took_s = self._timers.time() - outcome.asked_at if has_run else 0.0
-        cost_s = took_s / session.parallel_calls
-        if has_run:
+        cost_s = 0.0
+        if took_s is not None:
+            cost_s = took_s / session.parallel_calls
             outcome.cost_s += max(took_s, _STUCK_S / 10)
         if outcome.queue is not None:
             self._pause_retries(outcome.queue, cost_s)

@@ -367,7 +367,7 @@ class ManagedParticipant(SeveralClusters):
     def _serve_for_cluster(self, cluster: str, request: Request) -> Replies:
         """Serve one request for ``cluster`` in a dispatcher thread."""
         with self.using(cluster):
-            return self._serve_each([request])
+            return _serve_timed(self._serve_each, [request])
 
     def _serve_backlog(self, part: _ClusterBranches) -> Replies:
         """Serve part of the backlog. Successive calls alternate between a group of new requests and the retries."""
@@ -382,9 +382,11 @@ class ManagedParticipant(SeveralClusters):
         if monotonic() < part.newest_first_until:
             new = _put_inherited_last(new, part.own)
         part.is_retrying = bool(retried) and not (new and part.is_retrying)
-        replies = self._serve_each(retried) if part.is_retrying else self._serve_as_group(new)
         if part.is_retrying:
+            replies = _serve_timed(self._serve_each, retried)
             replies += _answer_duplicates(replies, retried)
+        else:
+            replies = _serve_timed(self._serve_as_group, new)
         answered = {id(request) for request, _ in replies}
         part.backlog = deque(
             each for each in in_turns if id(each) not in answered and not part.blocked.is_backing_off(each)
@@ -661,6 +663,16 @@ class ManagedParticipant(SeveralClusters):
                 f"{votes.describe_returned(result)}. To vote no, raise VoteNo"
             )
         return result
+
+
+def _serve_timed(serve: Callable[[list[Request]], Replies], requests: list[Request]) -> Replies:
+    """Record the call's duration in each error. At most GROUP_COMMIT_S of it belongs to other requests."""
+    began = monotonic()
+    replies = serve(requests)
+    for _, reply in replies:
+        if isinstance(reply, RaftcoordError):
+            reply._took_s = monotonic() - began
+    return replies
 
 
 def _put_inherited_last(requests: list[Request], own: Iterable[TxId]) -> list[Request]:

@@ -80,6 +80,7 @@ class _InDoubtBranch:
     runs: bool = False
     is_listed: bool = False
     was_attempted: bool = False
+    has_claimed_try: bool = False
     failed_at: float = math.inf
     last_error: str = ""
 
@@ -219,10 +220,13 @@ class InDoubtBranches:
             branch.query_at = now
             self._schedule_query(now, txid)
 
-    def is_untried_vote(self, txid: TxId) -> bool:
-        """Return whether this instance has voted for the branch, and has not failed to apply its outcome."""
+    def claim_first_try(self, txid: TxId) -> bool:
+        """Return True once, if this instance has voted for the branch and has not failed to apply its outcome."""
         branch = self._doubts.get(txid)
-        return branch is not None and not (branch.is_listed or branch.was_attempted)
+        if branch is None or branch.is_listed or branch.was_attempted or branch.has_claimed_try:
+            return False
+        branch.has_claimed_try = True
+        return True
 
     def overdue_errors(self, now: float) -> dict[TxId, str]:
         """Return the last error of each overdue branch, keyed by txid.

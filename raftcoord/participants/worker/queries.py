@@ -106,7 +106,7 @@ class OutcomeQueries:
                 note(txid, conn, loop_time())
             if error is not None and error.detail.get(AWAITS_LATER_STEP):  # `raftcoord status` then shows the reason
                 self._doubts.record_failure(txid, error.message, loop_time())
-            if error is not None and error.detail.get(IS_DELIVERED) and self._doubts.is_untried_vote(txid):
+            if error is not None and error.detail.get(IS_DELIVERED) and self._doubts.claim_first_try(txid):
                 # A node that has taken the outcome over cannot tell it from those that keep failing.
                 self._nodes.send_to_all(RETRY_OUTCOMES, RetryOutcomesRequest(self._instance.name, (txid,)))
             if error is not None and (error.detail.get(AWAITS_LATER_STEP) or error.detail.get(IS_DELIVERED)):

@@ -9,15 +9,17 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from raftcoord.core.participant import TOOK_MS
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.node.transactions.retry_queue import RetryQueue
 from raftcoord.participants.interface import Prepare, Reply, Request
 from raftcoord.participants.interface.outages import DatabaseBusy
+from raftcoord.rpc.codes import INTERNAL, RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import TxId, Verdict
 from tests.node.participants import test_voters
 from tests.node.participants.test_voters import Instance, World
-from tests.node.world import NOW_MS, Caller, new_txid
+from tests.node.world import NOW_MS, SILENCE, Bank, Caller, decided, new_txid, serving_one
 
 VIRTUAL_TIMEOUT_S = 3_000
 
@@ -317,6 +319,38 @@ async def test_time_in_the_queue_of_a_stalled_instance_causes_no_pause(fault: st
         await asyncio.sleep(3)
         shop.failing.clear()
         assert await shop.finisher(txid, 25)
+
+
+async def test_pause_follows_the_duration_that_the_instance_reports() -> None:
+    async with serving_one() as served:
+        bank = await Bank("stock", commit=SILENCE).join(served)
+        txid = decided(served, "stock")
+        for times in range(1, 5):
+            await bank.hears("commit", txid, times)
+            await asyncio.sleep(15)  # it waits behind other requests
+            bank.speak(RpcError(INTERNAL, "the provider is down", {TOOK_MS: 300}))
+            await asyncio.sleep(3.1)
+            assert bank.silent
+
+
+async def test_voter_that_cannot_work_asks_for_the_first_try_only_once() -> None:
+    async with running(2) as shop:
+        shop.failing[txid := new_txid()] = 2
+        await (await Caller.of(shop.nodes[1])).ask("call", txid, "stock", 1, 5_000, 5_000)
+        (voter,) = [each for each in shop.instances if txid in each.voted]
+        voter.state_trouble = lambda: "the store is down"
+        voter.worker._health.report_changes()
+        await asyncio.sleep(1)
+        await shop.commit(txid, at=0)
+        await asyncio.sleep(60)
+        assert await shop.measure_share(110) <= 0.1
+
+
+async def test_first_retry_is_left_to_the_leader() -> None:
+    async with running(2) as shop:
+        await shop.commit_stuck(0.3)
+        await asyncio.sleep(3)
+        assert len(shop.failures) <= 3
 
 
 async def test_new_instance_ends_the_pause() -> None:

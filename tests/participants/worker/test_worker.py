@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 import threading
+import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -20,7 +21,9 @@ from raftcoord.api.answers import TXN_STATUS
 from raftcoord.config import Address
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import RUNNING_HERE_REASON, status_for_branch
+from raftcoord.core.participant import TOOK_MS
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
+from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Abort, Participant, Reply, Request, WrongCluster
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
@@ -874,6 +877,40 @@ def test_outcome_is_retried_until_applied(monkeypatch: pytest.MonkeyPatch) -> No
         async with serving(bank, node):
             await async_until(lambda: not bank.left)
         assert [method for method, _ in node.asked].count("status") == 4
+
+    run(test)
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+def test_failed_outcome_reports_its_duration_without_its_wait(tmp_path: Path, threads: int) -> None:
+    may_continue = threading.Event()
+
+    class Shop(DatabaseParticipant):
+        concurrency = threads
+
+        def reserve(self, db: Any, waits: bool) -> None:
+            assert not waits or may_continue.wait(60)
+
+        def confirm(self, db: Any, waits: bool) -> None:
+            time.sleep(0.02)
+            raise KeyError("price")
+
+        def cancel(self, db: Any, waits: bool) -> None:
+            pass
+
+    async def test() -> None:
+        node = FakeNode()
+        with closing(Shop("bank-a", f"sqlite:///{tmp_path}/shop.db")) as shop:
+            async with serving(shop, node):
+                await node.prepare(txid := TxId.new(), False)
+                slow = [asyncio.create_task(node.prepare(TxId.new(), True)) for _ in range(threads)]
+                await asyncio.sleep(0.1)
+                began = time.monotonic()
+                asyncio.get_running_loop().call_later(0.3, may_continue.set)
+                error = await node.ask("commit", txid)
+                waited_ms = 200 if threads == 1 else 0  # a second thread begins early, and waits for SQLite's lock
+                assert 20 <= error.detail[TOOK_MS] <= 1000 * (time.monotonic() - began) - waited_ms
+                await asyncio.gather(*slow)
 
     run(test)
 
