@@ -15,8 +15,11 @@ from tests.judges.instances.history import Call, History, Life, Order, Span
 DELAY_S: Final = 10
 """How long a frozen or hung instance may delay the others."""
 STUCK_SHARE: Final = 0.1
-"""The share of the participant's time that stuck orders may take, after the first two tries of each."""
-FREE_TRIES: Final = 2
+"""The share of the participant's time that stuck orders may take, after the first FREE_TRIES of each."""
+FREE_TRIES: Final = 3
+"""The coordinator's try, and two of the leader, which has no record of the first."""
+NODES: Final = 3
+"""A node avoids a frozen or hung instance only once one of its own requests waits there."""
 VOTER_WAIT_S: Final = 20
 """How long a branch is kept for an instance that is stopping or does not answer."""
 VOTER_FAILURES: Final = 3
@@ -181,6 +184,10 @@ def _unrelated_orders(history: History) -> Iterator[str]:
     orders = [order for order in history.orders if order.kind == "unrelated"]
     work = [Span(call.start, call.end) for call in history.calls if not call.fault and not _is_cut(history, call)]
     failed = [order for order in orders if order.result != "committed" and not _is_excused(order, excuses, work)]
+    for instance in range(len(history.lives)):
+        for absence in _list_absences(history, instance):
+            during = [order for order in failed if absence.start <= order.start <= absence.end]
+            failed = [order for order in failed if order not in during[: NODES - 1]]  # one node has sent it a request
     if failed:
         numbers = [order.number for order in failed[:8]]
         yield f"unrelated orders fail: {len(failed)} of {len(orders)}, such as {numbers}: {failed[0].reason}"

@@ -103,7 +103,7 @@ def test_operator_must_be_able_to_end_the_pause() -> None:
 
 def test_stuck_order_may_take_a_tenth_of_the_time() -> None:
     assert list_broken(add_tries(make_history(at=99), 2, 4, 24, 44, 64)) == []
-    assert list_broken(add_tries(make_history(at=99), 2, 4, 11, 18, 25)) == ["stuck orders take too much time"]
+    assert list_broken(add_tries(make_history(at=99), 2, 4, 6, 11, 18, 25)) == ["stuck orders take too much time"]
 
 
 def test_stuck_order_excuses_failures_only_during_its_tries() -> None:
@@ -119,6 +119,8 @@ def test_absent_instance_may_delay_the_other_for_ten_seconds(fault: str) -> None
     else:
         history.calls.append(Call("hang", 0, "reserve", 9, "hang", 10, 60, "hung"))
     assert list_broken(add_failed_order(history, at=18)) == []
+    for at in 30, 40:  # the first request of each other node
+        assert list_broken(add_failed_order(history, at=at)) == []
     assert list_broken(add_failed_order(history, at=21)) == ["unrelated orders fail"]
     assert list_broken(replace(history, busy=[Span(20, 24)])) == []
     history.lives[1].ready = math.inf
