@@ -883,13 +883,16 @@ def test_outcome_is_retried_until_applied(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.parametrize("threads", [1, 2])
 def test_failed_outcome_reports_its_duration_without_its_wait(tmp_path: Path, threads: int) -> None:
+    has_begun = threading.Event()
     may_continue = threading.Event()
 
     class Shop(DatabaseParticipant):
         concurrency = threads
 
         def reserve(self, db: Any, waits: bool) -> None:
-            assert not waits or may_continue.wait(60)
+            if waits:
+                has_begun.set()
+                assert may_continue.wait(60)
 
         def confirm(self, db: Any, waits: bool) -> None:
             time.sleep(0.02)
@@ -904,7 +907,7 @@ def test_failed_outcome_reports_its_duration_without_its_wait(tmp_path: Path, th
             async with serving(shop, node):
                 await node.prepare(txid := TxId.new(), False)
                 slow = [asyncio.create_task(node.prepare(TxId.new(), True)) for _ in range(threads)]
-                await asyncio.sleep(0.1)
+                await async_until(has_begun.is_set)
                 began = time.monotonic()
                 asyncio.get_running_loop().call_later(0.3, may_continue.set)
                 error = await node.ask("commit", txid)
