@@ -22,6 +22,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.logs.sanitize import RateLimitedLogger
 from raftcoord.api.messages.client_tags import NO_CLIENT
 from raftcoord.api.messages.voters import OTHERS, RETRY, TXIDS_MAX
+from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.sagas import Sagas
 from raftcoord.limits import NodeBounds
 from raftcoord.node.ledger.replication import ReplicatedLedger
@@ -88,7 +89,7 @@ class Delivery:
             self._take_over(txid, branch)
         if route := self._routes.get(branch):
             route.retry_now(txids)
-        if not (txids and all(self.is_awaited(txid, branch) for txid in txids)):
+        if not (txids and all(self.find_awaited(txid, branch) for txid in txids)):
             for session in self.sessions.all_sessions(branch):
                 session.endpoint.notify(RETRY, list(txids[:TXIDS_MAX]))
 
@@ -121,7 +122,7 @@ class Delivery:
             return not is_finished and self.voters.needs_search(asker.name)
 
         def handle() -> None:
-            if self.is_awaited(txid, asker.name):
+            if self.find_awaited(txid, asker.name):
                 self._take_over(txid, asker.name)
                 respond(True)
             elif needs_search():
@@ -136,9 +137,8 @@ class Delivery:
 
     def _take_over(self, txid: TxId, branch: str) -> None:
         """Deliver an outcome that the ledger awaits, unless that is left to the leader."""
-        decision = self.replica.ledger.open_decision(txid)
-        can_deliver = self.sessions.is_connected(branch) and not self.is_left_to_leader(branch)
-        if decision is not None and branch in decision.outstanding and can_deliver:
+        decision = self.find_awaited(txid, branch)
+        if decision is not None and self.sessions.is_connected(branch) and not self.is_left_to_leader(branch):
             self.deliver(txid, decision.verdict, branch, is_recovered=True)
 
     def is_left_to_leader(self, branch: str) -> bool:
@@ -150,10 +150,10 @@ class Delivery:
         working = [session for session in live if session.keeps_branches]
         return any(leader in session.nodes for session in working or live)
 
-    def is_awaited(self, txid: TxId, branch: str) -> bool:
-        """Return whether the ledger lists ``branch`` as outstanding."""
+    def find_awaited(self, txid: TxId, branch: str) -> Decision | None:
+        """Return the decision if the ledger lists ``branch`` as outstanding."""
         decision = self.replica.ledger.open_decision(txid)
-        return decision is not None and branch in decision.outstanding
+        return decision if decision is not None and branch in decision.outstanding else None
 
     def is_acknowledged(self, txid: TxId, branch: str) -> bool:
         """Return whether the ledger lists ``branch`` as finished. Another node may have delivered the outcome."""

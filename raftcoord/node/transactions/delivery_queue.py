@@ -277,7 +277,7 @@ class DeliveryQueue:
             return True
         if not (outcome.cost_s or outcome.is_damaged or outcome.is_recovered):  # the participant has not tried it yet
             return False
-        if delivery.is_awaited(outcome.txid, self._name):
+        if delivery.find_awaited(outcome.txid, self._name):
             is_handed_over = delivery.is_left_to_leader(self._name)
         else:  # the instance whose function has failed queries it again
             is_handed_over = outcome.cost_s > 0 and not outcome.on_acknowledged

@@ -194,10 +194,8 @@ async def test_sweep_skips_decisions_of_disconnected_participants(monkeypatch: p
             n1.node.recovery._run_periodic_sweep()
         await async_until(lambda: n1.node.recovery._sweep is None)
         looked: list[object] = []
-        outstanding = n1.node.recovery._find_outstanding_decision
-        monkeypatch.setattr(
-            n1.node.recovery, "_find_outstanding_decision", lambda *of: (looked.append(of), outstanding(*of))[1]
-        )
+        outstanding = n1.node.delivery.find_awaited
+        monkeypatch.setattr(n1.node.delivery, "find_awaited", lambda *of: (looked.append(of), outstanding(*of))[1])
         monkeypatch.setattr(n1.node.recovery, "_park", looked.append)
         bank = await Bank("a").join(n1)
         for _ in range(3):

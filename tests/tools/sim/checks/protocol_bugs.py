@@ -307,7 +307,7 @@ plant("acknowledgements are not recorded", (AckBatcher, "add", lambda self, txid
 
 
 def _redeliver_timeout_as_abort(self: Any, txid: Any, branch: str) -> bool:
-    seen = self._find_outstanding_decision(txid, branch)
+    seen = self._delivery.find_awaited(txid, branch)
     if seen is None or not self._sessions.pick(branch):
         return False
     overdue = self._delivery.env.wall_ms() - seen.at_ms > 1_000
