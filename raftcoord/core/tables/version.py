@@ -34,7 +34,7 @@ from raftcoord.core.tables.table import (
 
 OLDEST: Final = 3
 """The lowest version that this release can run in. A cluster keeps its version until `raftcoord upgrade`."""
-NEWEST: Final = 8
+NEWEST: Final = 9
 """The highest version that this release can write. No ``since`` may be above it."""
 
 DIGESTS_VERSION: Final = 4
@@ -66,6 +66,12 @@ RESULTS_VERSION: Final = 8
 
 SAGA_ORDER_VERSION: Final = 8
 """The first cluster version in which the ledger has the steps of a saga, and keeps the order of their undos."""
+
+FOUNDED_VERSION: Final = 9
+"""The first cluster version in which a new ledger records when it was founded."""
+
+LOCAL_SECRET_VERSION: Final = 9
+"""The first cluster version in which a local node serves only programs that present its directory's secret."""
 
 _DEFAULT_VERSION: Final = 3
 """The default version of a ledger that stores none. This value must never change."""

@@ -181,18 +181,16 @@ def raising(was: int, version: int) -> FaultAction:
 def test_rolling_upgrade_and_downgrade_under_load(
     before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The previous release supports the newest version, so raising the version does not end the way back."""
-    acts = (rolling_to(ROOT), raising(7, NEWEST), rolling_to(before), rolling_to(ROOT))
-    run(monkeypatch, tmp_path, found_at_version(7, before), 50, *acts)
+    run(monkeypatch, tmp_path, before, 50, rolling_to(ROOT), rolling_to(before), rolling_to(ROOT), raising(8, NEWEST))
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("version", [6, 7])
-def test_downgrade_works_before_and_after_the_version_is_raised(
+def test_downgrade_works_until_the_version_is_raised(
     before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
     there, back = rolling_to(ROOT), rolling_to(before)
-    acts = (there, back, raising(version, NEWEST), there, back)
+    acts = (there, back, there, raising(version, NEWEST))
     run(monkeypatch, tmp_path, found_at_version(version, before), 50, *acts)
 
 
