@@ -114,7 +114,7 @@ def test_task_of_a_factory_gets_earlier_job_contexts(shop: Shop, make_app: Any) 
     def create() -> tuple[Flask, Any]:
         app = make_app(shop.url)
 
-        @raftcoord.task
+        @raftcoord.task(name="note_tenant")
         def note_tenant(key: str) -> None:
             db.session.add(Order(name=f"{app.testing} {g.tenant}"))
             db.session.commit()

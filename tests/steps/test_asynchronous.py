@@ -86,7 +86,7 @@ async def test_cancelled_request_leaves_its_step_to_the_worker(shop: Shop, provi
 async def test_block_with_a_running_step_is_aborted(shop: Shop, provider: Provider) -> None:
     called, respond = asyncio.Event(), asyncio.Event()
 
-    @raftcoord.step
+    @raftcoord.step(name="slow_charge")
     async def slow_charge(key: str) -> str:
         called.set()
         await respond.wait()

@@ -231,7 +231,7 @@ def test_session_without_a_greenlet_is_refused_before_it_waits(shop: Shop) -> No
             lambda session: session.execute(text(SPEND)),
             lambda session: session.call("hall", "opera"),
             lambda session: session.after_commit(confirm, 1),
-            lambda session: session.run(lambda _: None, key="k"),
+            lambda session: session.run(lambda _: None, key="k", operation="order"),
         ):
             with Session(engine, client=client) as session, pytest.raises(LocalProtocolError, match="AsyncClient"):
                 use(session)

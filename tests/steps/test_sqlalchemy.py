@@ -64,7 +64,7 @@ def test_function_cannot_end_the_transaction(shop: Shop, provider: Provider, end
     with sessions_of(shop)() as session:
         with pytest.raises(LocalProtocolError, match=r"othing (was|is) committed"):
             session.run(buy, key="k")
-        assert (session.run(lambda _: 2, key="k"), shop.spent, provider.paid) == (2, (0, 0), [])
+        assert (session.run(lambda _: 2, key="k", operation="order"), shop.spent, provider.paid) == (2, (0, 0), [])
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiomysql-on-mysql", "aiosqlite"], indirect=True)

@@ -128,7 +128,7 @@ def test_default_postgresql_config_supports_one_database(
     assert (bank.balance(), file.balance(), provider.paid, len(provider.mails)) == (99, 98, [500], 1)
     with testing.cluster({"orders": bank.url}) as cluster:
         cluster.reset()
-        assert (cluster.client().run(lambda tx: "new", key="k"), cluster.messages) == ("new", [])
+        assert (cluster.client().run(lambda tx: "new", key="k", operation="order"), cluster.messages) == ("new", [])
     bank.close()
     file.close()
 
@@ -145,5 +145,5 @@ def test_missing_privilege_error_contains_working_sql(data: Path, postgresql: Da
         connection.execute(re.split("\n\n", str(raised.value), maxsplit=1)[1].encode())
     bank.sql(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA raftcoord TO {user}")
     with Client.local(data, resources) as client:
-        assert [client.run(lambda tx, n=n: n, key="k") for n in (1, 2)] == [1, 1]
+        assert [client.run(lambda tx, n=n: n, key="k", operation="order") for n in (1, 2)] == [1, 1]
     bank.close()

@@ -57,7 +57,9 @@ def _empty_records() -> None:
 def test_empty_lookup_is_not_repeated_in_later_runs(shop: Shop) -> None:
     for _ in range(2):
         seen.clear()
-        shop.crash(lambda key: shop.client.run(lambda tx: tx.step(book), key=key), "death before step book")
+        shop.crash(
+            lambda key: shop.client.run(lambda tx: tx.step(book), key=key, operation="order"), "death before step book"
+        )
         assert len(seen) == 1
 
 

@@ -73,7 +73,7 @@ def test_key_in_a_database_is_shown_with_its_submit_and_without_nodes(
     with testing.cluster({"shop": f"sqlite:///{tmp_path}/shop.db"}) as cluster:
         monkeypatch.setenv("RAFTCOORD_CONFIG", str(cluster.config.path))
         client = cluster.client()
-        client.run(lambda tx: 1, key="a")
+        client.run(lambda tx: 1, key="a", operation="order")
         client.resolve(txid_for("a", bind(client, "a")))
         found = read("a")
         assert (len(found["requests"]), len(found["submits"])) == (1, 1)

@@ -93,7 +93,7 @@ def run_slowly(shop: str, stock: str) -> list[str]:
             RAFTCOORD={"URL": f"raftcoord://{cluster.addresses[0]}", "DATABASES": {"default": "shop"}},
         )
         django.setup()
-        client.run(lambda tx: None, key="first", timeout=60)
+        client.run(lambda tx: None, key="first", operation="order", timeout=60)
         list(threads.map(run, BATCHES + LIMITED))
     for url in urls.values():
         with closing(drivers.connect(url)) as db:

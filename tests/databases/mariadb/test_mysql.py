@@ -29,7 +29,7 @@ def test_in_doubt_commit_recovers_and_lock_timeout_is_kept(bank: MariaDbBank) ->
         with closing(bank.connect()) as connection, connection.cursor() as cursor:
             cursor.execute("SET innodb_lock_wait_timeout = 77")
             for key in ("größe 1", "größe 1", "GRÖßE 1"):
-                client.run(lambda tx: bank.add(tx.enlist(connection, "bank"), 10), key=key)
+                client.run(lambda tx: bank.add(tx.enlist(connection, "bank"), 10), key=key, operation="order")
             cursor.execute("SELECT @@innodb_lock_wait_timeout")
             assert (cursor.fetchone(), bank.balance()) == ((77,), 121)
 

@@ -57,7 +57,7 @@ def run_with_adapter(url: str) -> str:
     with psycopg.connect(url, prepare_threshold=None) as db, raftcoord.Client.from_env(resources={"db": url}) as client:
         db.adapters.register_dumper(str, EmptyAsNull)
         try:
-            return client.run(lambda tx: (tx.enlist(db, "db"), "works")[1], key="order", timeout=60)
+            return client.run(lambda tx: (tx.enlist(db, "db"), "works")[1], key="order", operation="order", timeout=60)
         except psycopg.IntegrityError:
             return "fails"
 
@@ -96,7 +96,7 @@ def use_django_without_nodes(port: int) -> dict[str, bool]:
     found = {"quiet": not errors.getvalue(), "scheduled": True}
     try:
         with transaction.atomic():
-            tx.after_commit(raftcoord.task(mail))
+            tx.after_commit(raftcoord.task(name="mail")(mail))
     except DatabaseError, raftcoord.RaftcoordError:
         found["scheduled"] = False
     return found
@@ -133,7 +133,7 @@ def run_with_hidden_branches(port: int) -> str:
     os.environ["RAFTCOORD_URL"] = "none"
     url = create_database(port, "REVOKE SELECT ON pg_prepared_xacts FROM PUBLIC")
     with raftcoord.Client.from_env(resources={"db": url}) as client:
-        return client.run(lambda _: "works", key="order", timeout=60)
+        return client.run(lambda _: "works", key="order", operation="order", timeout=60)
 
 
 def test_program_without_nodes_needs_no_list_of_branches(in_new_process: NewProcess, port: int) -> None:
@@ -155,8 +155,10 @@ def run_with_listener(port: int, privileges: str) -> list[Any]:
         Session(engine, client=client, timeout=60) as session,
     ):
         revoke = sa.text(f"REVOKE {privileges} ON raftcoord.rc_attempts FROM CURRENT_USER")
-        session.run(lambda own: own.execute(revoke).close(), key=os.urandom(8).hex())
-        results = [session.run(lambda _, result=each: result, key="order") for each in ("first", "retry")]
+        session.run(lambda own: own.execute(revoke).close(), key=os.urandom(8).hex(), operation="order")
+        results = [
+            session.run(lambda _, result=each: result, key="order", operation="order") for each in ("first", "retry")
+        ]
         return [results[1], sum(each.name == "raftcoord call" for each in threading.enumerate())]
 
 

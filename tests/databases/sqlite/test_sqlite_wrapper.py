@@ -219,7 +219,12 @@ def test_subclass_keeps_its_attributes_and_methods(client: Client, other: Sqlite
 
 @pytest.mark.parametrize("level", ["READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
 def test_every_isolation_level_is_satisfied(home: Client, db: sqlite3.Connection, level: str) -> None:
-    home.run(lambda tx: enlist(tx, db).execute("DELETE FROM items").rowcount, key="k", isolation_level=level)
+    home.run(
+        lambda tx: enlist(tx, db).execute("DELETE FROM items").rowcount,
+        key="k",
+        operation="order",
+        isolation_level=level,
+    )
     assert (db.execute("SELECT * FROM items").fetchall(), db.isolation_level) == ([], "")
 
 

@@ -52,7 +52,7 @@ def test_key_and_task_do_not_connect_and_replay_runs_nothing(services: Services,
     with sessions() as session:
         for _ in range(2):
             session.run(work, key=key)
-            session.run(lambda _: seen.append("no statement"), key=f"{key}-2")
+            session.run(lambda _: seen.append("no statement"), key=f"{key}-2", operation="order")
     assert (seen, services.spent()) == (["function", "checkout", "no statement"], {"stock": 1})
 
 
@@ -236,7 +236,7 @@ def test_busy_file_is_not_mistaken_for_a_duplicate(
     monkeypatch.setattr("raftcoord.databases.sqlite.drivers._BUSY_TIMEOUT_S", 0.5)
     monkeypatch.setattr("raftcoord.steps.keys.request.DUPLICATE_WAIT_S", 0.01)
     with sessions() as session, sessions.kw["bind"].connect() as writer:
-        session.run(lambda _: None, key=uuid4().hex)
+        session.run(lambda _: None, key=uuid4().hex, operation="order")
         monkeypatch.setattr(Store, "wait_for_key", probe_and_unlock)
         writer.execute(SPEND)
         assert session._run(lambda: "done", 1, KeyOptions(uuid4().hex), None) == "done"  # as an HTTP request
@@ -282,9 +282,9 @@ def test_abandoned_lease_expires(services: Services, sessions: Any, monkeypatch:
     with monkeypatch.context() as patch, sessions(timeout=0.5) as session:
         patch.setattr(KeyLease, "release", lambda _: None)
         with pytest.raises(ZeroDivisionError):
-            session.run(lambda _: 1 / 0, key=key, attempts=1)
+            session.run(lambda _: 1 / 0, key=key, operation="order", attempts=1)
     with sessions() as session:
-        assert session.run(lambda _: "done", key=key, attempts=1) == "done"
+        assert session.run(lambda _: "done", key=key, operation="order", attempts=1) == "done"
 
 
 def test_lease_is_deleted_after_an_outage(services: Services, sessions: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -294,7 +294,7 @@ def test_lease_is_deleted_after_an_outage(services: Services, sessions: Any, mon
 
     monkeypatch.setattr(Store, "delete_lease", fail_once)
     with sessions(timeout=600) as session:
-        session.run(lambda _: None, key=uuid4().hex)
+        session.run(lambda _: None, key=uuid4().hex, operation="order")
     until(lambda: not count_leases(services))
 
 
@@ -324,7 +324,9 @@ def test_cancelled_requests_leave_no_lease(services: Services) -> None:
 def test_declared_early_connection_needs_no_lease(services: Services, sessions: Any) -> None:
     (engine := sessions.kw["bind"]).update_execution_options(raftcoord_connect_early=True)
     with sessions() as session:
-        assert session.run(lambda _: [engine.pool.checkedout(), count_leases(services)], key=uuid4().hex) == [1, 0]
+        assert session.run(
+            lambda _: [engine.pool.checkedout(), count_leases(services)], key=uuid4().hex, operation="order"
+        ) == [1, 0]
 
 
 @pytest.mark.slow("it starts PgBouncer")

@@ -310,5 +310,5 @@ def test_exception_of_error_listener_is_raised_unchanged(sessions: Any, seats: N
         raise Conflict
 
     with sessions() as session, pytest.raises(Conflict) as raised:
-        session.run(lambda each: each.execute(DUPLICATE).close(), key=key)
+        session.run(lambda each: each.execute(DUPLICATE).close(), key=key, operation="order")
     assert (type(raised.value), raised.value.code) == (Conflict, 409)

@@ -65,7 +65,7 @@ def create_shop(urls: list[str], pool_size: int, provider: Provider) -> SimpleNa
         def request(key: str, *arguments: object) -> bool:
             try:
                 with sessions() as session:
-                    session.run(lambda session: work(session, key, *arguments), key=key)
+                    session.run(lambda session: work(session, key, *arguments), key=key, operation="order")
             except raftcoord.Refused:
                 return False
             return True

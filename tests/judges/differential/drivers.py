@@ -164,7 +164,7 @@ class World(contextlib.ExitStack):
         ensure_tables(bank.other)
         for registry in (STEPS, TASKS):
             self.enter_context(patch.dict(registry, clear=True))
-        self._charge, self._confirm = raftcoord.step(charge), raftcoord.task(confirm)
+        self._charge, self._confirm = raftcoord.step(name="charge")(charge), raftcoord.task(name="confirm")(confirm)
         self._charge.undo(refund)
         self.has_nodes = has_nodes
         self._options: dict[str, Any] = {"resources": {"home": bank.url}, "home": "home"}
@@ -239,7 +239,9 @@ class World(contextlib.ExitStack):
             async with entered(tx.savepoint() if "savepoint" in extras else contextlib.nullcontext()):
                 results.append(await program.run(db))
 
-        options: dict[str, Any] = {"attempts": 1, "timeout": 60, "key": str(uuid4()) if "key" in extras else None}
+        options: dict[str, Any] = {"attempts": 1, "timeout": 60}
+        if "key" in extras:
+            options |= {"key": str(uuid4()), "operation": "order"}
         if db.driver.is_async:
             await self._async_client.run(work, **options)
         else:

@@ -67,7 +67,7 @@ class Program:
         self.stack.push_async_callback(self._disconnect)
         self.stack.enter_context(patch.dict(STEPS, clear=True))
         if self._is_order or "step" in case.options:
-            self._charge, self._confirm = raftcoord.step(charge), raftcoord.task(confirm)
+            self._charge, self._confirm = raftcoord.step(name="charge")(charge), raftcoord.task(name="confirm")(confirm)
             self._charge.undo(refund)
         if case.driver == "mysql-connector":  # its C extension cannot be loaded everywhere
             connect = partial(import_module(self._driver.module).connect, use_pure=True)
@@ -99,7 +99,7 @@ class Program:
         self._do(tx, lambda name, sql: tx.enlist(self._open[name], name).execute(sql))
 
     def _key(self) -> dict[str, Any]:
-        return {"key": str(uuid4())} if self._is_order else {}
+        return {"key": str(uuid4()), "operation": "order"} if self._is_order else {}
 
     async def transaction(self) -> Request:
         client = await self._client()

@@ -45,7 +45,9 @@ class Driver:
         self.client = Client.from_env(resources={"shop": url}, worker=True)
 
     def transact(self, work: Work, key: str | None) -> None:
-        self.client.run(lambda tx: work(tx, tx.enlist(self.connection, "shop").execute), key=key, timeout=60)
+        self.client.run(
+            lambda tx: work(tx, tx.enlist(self.connection, "shop").execute), key=key, operation="order", timeout=60
+        )
 
     def write_without_raftcoord(self) -> None:
         self.connection.execute(NOTE.format("plain"))
@@ -85,7 +87,7 @@ class Alchemy(Driver):
 
     def transact(self, work: Work, key: str | None) -> None:
         self.tenant = "with key" if key else "without key"
-        self.db().run(lambda session: work(session, lambda sql: session.execute(text(sql))), key=key)
+        self.db().run(lambda session: work(session, lambda sql: session.execute(text(sql))), key=key, operation="order")
 
     def transact_plainly(self, work: Work) -> None:
         self.tenant = "plain"

@@ -97,14 +97,14 @@ def test_call_returns_booking_number(caller: Client, url: str) -> None:
 
 def test_booking_with_key_needs_home_database(caller: Client, url: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError):
-        caller.run(lambda tx: tx.call("seats", ORDER), key="order 1")
+        caller.run(lambda tx: tx.call("seats", ORDER), key="order 1", operation="order")
     assert query(url, "SELECT number FROM seats") == []
 
     sqlite3.connect(tmp_path / "home.db").close()
     with testing.cluster({"home": f"sqlite:///{tmp_path}/home.db"}) as with_home:
         with_home.serve(lambda: Seats("seats", f"sqlite:///{tmp_path}/seats.db"), "seats")
         client = with_home.client()
-        bookings = [client.run(lambda tx: tx.call("seats", ORDER), key="order 1") for _ in range(2)]
+        bookings = [client.run(lambda tx: tx.call("seats", ORDER), key="order 1", operation="order") for _ in range(2)]
     assert bookings == [{"number": 1, "price": 300}] * 2
 
 

@@ -77,7 +77,7 @@ def test_jobs_run_with_account_captured_by_their_own_closure(shop: Shop) -> None
 def test_sdk_result_works_in_the_view_and_in_the_undo(shop: Shop, kind: type, error: type[BaseException]) -> None:
     refunded = []
 
-    @raftcoord.step
+    @raftcoord.step(name="charge_with_sdk")
     def charge_with_sdk(key: str) -> Any:
         return kind(id="ch_1")
 
@@ -95,12 +95,12 @@ def test_sdk_result_works_in_the_view_and_in_the_undo(shop: Shop, kind: type, er
 def test_extra_model_fields_are_passed_to_task_and_fingerprinted(shop: Shop) -> None:
     paid = []
 
-    @raftcoord.task
+    @raftcoord.task(name="pay_model")
     def pay_model(key: str, model: Payout) -> None:
         paid.append(model)
 
     def request(model: Payout) -> None:
-        shop.client.run(lambda tx: tx.after_commit(pay_model, model), key="order", fingerprint=model)
+        shop.client.run(lambda tx: tx.after_commit(pay_model, model), key="order", operation="order", fingerprint=model)
 
     request(payout("JPY"))
     request(payout("JPY"))

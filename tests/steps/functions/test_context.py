@@ -47,7 +47,9 @@ def test_worker_restores_job_context_for_step_retry_undo_and_task(shop: Shop, pr
 def test_only_the_same_tenant_reuses_a_step(shop: Shop, provider: Provider) -> None:
     for name in "aab":
         with as_tenant(name), pytest.raises(Crash):
-            shop.client.run(lambda tx: (tx.step(charge, "visa", 1), throw(Crash)), key="k", timeout=60)
+            shop.client.run(
+                lambda tx: (tx.step(charge, "visa", 1), throw(Crash)), key="k", operation="order", timeout=60
+            )
     assert (len(provider.charges), provider.refunded) == (2, ["charge-1"])
 
 

@@ -48,7 +48,7 @@ class Shop:
 
     def __init__(self) -> None:
         os.environ["RAFTCOORD_URL"] = "none"
-        self.task, self.step = raftcoord.task(act), raftcoord.step(echo)
+        self.task, self.step = raftcoord.task(name="act")(act), raftcoord.step(name="echo")(echo)
         self.step.undo(act)
         self.engine = create_engine("sqlite:///shop.db")
         Base.metadata.create_all(self.engine)

@@ -267,8 +267,8 @@ def test_repeated_key_returns_stored_result_despite_new_captured_values(shop: Sh
 def test_scope_can_be_an_int_or_a_uuid(shop: Shop) -> None:
     scopes: list[Any] = [0, UUID(int=1)]
     for scope in scopes:
-        assert shop.client.run(lambda tx: 1, key="k", scope=scope) == 1
-        assert shop.client.run(lambda tx: 2, key="k", scope=str(scope)) == 1
+        assert shop.client.run(lambda tx: 1, key="k", operation="order", scope=scope) == 1
+        assert shop.client.run(lambda tx: 2, key="k", operation="order", scope=str(scope)) == 1
 
 
 def test_error_truncates_long_key_and_keeps_closing_quote() -> None:

@@ -93,7 +93,9 @@ def leaves_settings(url: str) -> bool:
     with new_client(url) as client, psycopg.connect(url, autocommit=True, prepare_threshold=None) as connection:
         before = query(connection, SETTINGS)
         confirm_with(url, lambda _: None)
-        client.run(lambda tx: tx.enlist(connection, "bank").execute(SPEND).rowcount, key=str(TxId.new()))
+        client.run(
+            lambda tx: tx.enlist(connection, "bank").execute(SPEND).rowcount, key=str(TxId.new()), operation="order"
+        )
         return all(query(connection, SETTINGS) == before for _ in range(SESSIONS))
 
 

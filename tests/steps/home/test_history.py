@@ -66,7 +66,7 @@ def test_request_is_found_by_key_or_txid(shop: Shop, provider: Provider) -> None
     fail_once(provider.hooks, "refund", OSError("x" * 5000))
     buy(shop, KeyError)
     buy(shop)
-    shop.client.run(lambda tx: bool(shop.spend(tx)), key="only a key")
+    shop.client.run(lambda tx: bool(shop.spend(tx)), key="only a key", operation="order")
     rows = history.look_up(shop.store, "o'rder 4711")
     assert sorted(row.state for row in rows) == ["committed", "committed", "failed", "undone", "waiting"]
     assert len(operations.LOOK_UP_RESULT.build_request("orders", "", rows).rows) == 5

@@ -19,18 +19,18 @@ SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
 
 @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
 def test_home_database_is_unchanged_when_resources_are_reordered(shop: Shop) -> None:
-    assert shop.client.run(lambda tx: 1, key="k") == 1
+    assert shop.client.run(lambda tx: 1, key="k", operation="order") == 1
     reordered = shop.new_client(resources=dict(reversed(shop.resources.items())))
-    assert reordered.run(lambda tx: 2, key="k") == 1
+    assert reordered.run(lambda tx: 2, key="k", operation="order") == 1
 
 
 @SQLITE
 def test_ambiguous_home_requires_explicit_name(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
-    shop.client.run(lambda tx: 1, key="k")
-    assert shop.new_client(home="stock").run(lambda tx: 2, key="k") == 2
+    shop.client.run(lambda tx: 1, key="k", operation="order")
+    assert shop.new_client(home="stock").run(lambda tx: 2, key="k", operation="order") == 2
     assert "remain in 'orders'" in caplog.text
     with pytest.raises(ConfigError, match=r"orders, stock\. Pass home="):
-        shop.new_client().run(lambda tx: 3, key="k")
+        shop.new_client().run(lambda tx: 3, key="k", operation="order")
 
 
 @SQLITE
@@ -79,7 +79,7 @@ def test_raftcoord_rows_do_not_change_last_insert_rowid(shop: Shop, provider: Pr
 
 def test_missing_resources_error_suggests_fix(config: Config) -> None:
     with Client.from_config(config) as client, pytest.raises(ConfigError, match="pass resources="):
-        client.run(lambda tx: 1, key="k")
+        client.run(lambda tx: 1, key="k", operation="order")
     with pytest.raises(ConfigError, match="pass resources="):
         Client.from_config(config, worker=True)
 

@@ -220,12 +220,12 @@ def test_error_and_doctor_show_the_missing_grant(shop: Shop, provider: Provider)
     client, (resource,) = shop.new_client(resources={"orders": url}), new_home(shop, url).resources
     grant = r"GRANT SELECT, INSERT, UPDATE, DELETE ON \S*rc_keys\b.* TO '?bank"
     with pytest.raises(RaftcoordError, match=grant) as refused:
-        client.run(lambda tx: 1, key="k")
+        client.run(lambda tx: 1, key="k", operation="order")
     if shop.orders.kind == "postgresql":  # the worker logs only this much
         assert len(str(refused.value)) <= FOREIGN_LENGTH_MAX
     for sql in doctor(resource)["rights"].fix.split("; "):
         shop.orders.sql(sql)
-    client.run(lambda tx: tx.after_commit(confirm, tx.step(charge, "visa", 5)), key="k")
+    client.run(lambda tx: tx.after_commit(confirm, tx.step(charge, "visa", 5)), key="k", operation="order")
     assert "rights" not in doctor(resource)
 
 
@@ -260,7 +260,7 @@ def test_tables_are_not_created_inside_a_publication(shop: Shop, postgresql: Dat
         assert bank.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'raftcoord'") == []
         bank.sql(str(refusal.value).partition("\n\n")[2])
         schema.create_marker_table(bank.other)
-        assert shop.new_client(resources={"orders": bank.url}).run(lambda tx: 1, key="k") == 1
+        assert shop.new_client(resources={"orders": bank.url}).run(lambda tx: 1, key="k", operation="order") == 1
         assert "reports" in doctor(home.resources[0])["publication"].what
 
 

@@ -42,7 +42,7 @@ def test_connection_settings_are_local_to_each_transaction(
         store = client._settings.home.open()
         for table in ("rc_steps", "rc_keys"):
             pg.sql(f"ALTER TABLE raftcoord.{table} ADD seen text DEFAULT {SETTINGS.removeprefix('SELECT')}")
-        client.run(lambda tx: (str(tx.txid), tx.step(charge, "visa", 5)), key="k", timeout=30)
+        client.run(lambda tx: (str(tx.txid), tx.step(charge, "visa", 5)), key="k", operation="order", timeout=30)
         assert store.wait_for_key(StoredKey("other", "", "", "a", None, 1, 1), 10)
         assert pg.sql("SELECT seen FROM raftcoord.rc_steps") == [("read committed, on, 2s",)]
         assert pg.sql("SELECT seen FROM raftcoord.rc_keys")[0][0].startswith("read committed, on")
@@ -96,7 +96,7 @@ def old(second_mariadb: DatabaseServer) -> Iterator[MariaDbBank]:
 def test_statement_based_binary_log_is_a_config_error(config: Config, old: MariaDbBank, provider: Provider) -> None:
     old.sql("SET GLOBAL binlog_format = 'STATEMENT'")
     with Client.from_config(config, resources={"orders": old.url}) as client:
-        assert client.run(lambda tx: 1, key="k", timeout=30) == 1
+        assert client.run(lambda tx: 1, key="k", operation="order", timeout=30) == 1
         with pytest.raises(ConfigError, match="binlog_format to ROW"):
             client.run(lambda tx: tx.step(charge, "visa", 5))
     assert provider.calls == []

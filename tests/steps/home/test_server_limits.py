@@ -37,7 +37,7 @@ def test_slow_function_succeeds(in_new_process: NewProcess, request: pytest.Fixt
 
 def test_paused_stream_succeeds(in_new_process: NewProcess, postgresql: DatabaseServer) -> None:
     assert in_new_process(slow_confirm, postgresql, "pause_stream", 60) == [500]
-    assert in_new_process(slow_transaction, postgresql, {"key": "k", "timeout": 60}) == [500, 1]
+    assert in_new_process(slow_transaction, postgresql, {"key": "k", "operation": "pay", "timeout": 60}) == [500, 1]
 
 
 def test_long_batch_has_no_limit(in_new_process: NewProcess, postgresql: DatabaseServer) -> None:

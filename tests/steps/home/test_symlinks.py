@@ -36,7 +36,7 @@ def test_merge_of_journal_next_to_link_causes_no_wrong_refund(shop: Shop, provid
         raise Crash
 
     shop.client.run(lambda tx: tx.step(charge, "visa", 1))
-    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="claim lost")
+    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="claim lost", operation="order")
     shop.orders.sql("DELETE FROM rc_claims")  # as a worker that used another journal file did
     shop.client.run(lambda tx: tx.step(charge, "visa", 3))
     with suppress(Crash):

@@ -80,8 +80,8 @@ def test_lookup_that_ignores_key_keeps_only_committed_charge(
     debit.lookup(lambda key, card, cents: lookups[-1](key, card, cents))
     fail_once(provider.after if has_arrived else provider.hooks, "charge", Crash())
     with suppress(Crash):
-        shop.client.run(lambda tx: tx.step(debit, "visa", 950), key="failed")
-    shop.client.run(lambda tx: tx.step(debit, "visa", 950), key="committed")
+        shop.client.run(lambda tx: tx.step(debit, "visa", 950), key="failed", operation="order")
+    shop.client.run(lambda tx: tx.step(debit, "visa", 950), key="committed", operation="order")
     shop.run_worker()
     if command == "give-up":
         refund_by_hand_if_advised(shop, provider)

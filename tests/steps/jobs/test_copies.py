@@ -101,7 +101,11 @@ def test_retry_neither_reuses_nor_undoes_a_restored_step(shop: Shop, provider: P
     for amount in (500, 7):
         with pytest.raises(Unavailable, match="cannot be reused or undone yet"):
             shop.client.run(
-                lambda tx, cents=amount: tx.step(charge, "secret-card", cents), key="open", scope="alice", attempts=1
+                lambda tx, cents=amount: tx.step(charge, "secret-card", cents),
+                key="open",
+                operation="order",
+                scope="alice",
+                attempts=1,
             )
     assert (effects(shop, provider), provider.paid) == ((0, 0), [500])
     operate(shop)
@@ -264,7 +268,7 @@ def test_step_committed_in_ledger_is_never_undone(shop: Shop, provider: Provider
     assert "ledger records" in held.last_error
     assert HomeDatabases([shop.store], {}).retry([held.id]) == 1
     with pytest.raises(Unavailable, match="cannot be reused or undone yet"):
-        shop.client.run(lambda tx: tx.step(charge, "visa", 6), key="lost", attempts=1)
+        shop.client.run(lambda tx: tx.step(charge, "visa", 6), key="lost", operation="order", attempts=1)
     assert (effects(shop, provider), provider.paid, shop.problems()) == ((0, 0), [5], HELD[:1])
 
 

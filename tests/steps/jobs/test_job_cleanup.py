@@ -36,7 +36,7 @@ class Shop:
 
     def __init__(self, url: str) -> None:
         os.environ["RAFTCOORD_URL"] = "none"
-        self.task, self.step = raftcoord.task(act), raftcoord.step(echo)
+        self.task, self.step = raftcoord.task(name="act")(act), raftcoord.step(name="echo")(echo)
         self.step.undo(act)
         self.client = raftcoord.Client.from_env(resources={"shop": url}, worker=True, worker_threads=1)
         self.engine = create_engine(url.replace("://", "+psycopg://"))
@@ -267,7 +267,7 @@ def signal_worker_command(is_called: bool) -> int:
     signal.signal(signal.SIGTERM, lambda number, _: RESULTS.put(number))
     ACTIONS["stop"] = lambda: signal.raise_signal(signal.SIGTERM)
     with atomic():
-        tx.after_commit(raftcoord.task(act), "stop")
+        tx.after_commit(raftcoord.task(name="act")(act), "stop")
     if is_called:
         call_command("raftcoord_worker", "--once")
         signal.raise_signal(signal.SIGTERM)
@@ -290,7 +290,7 @@ def count_cache_backends() -> int:
 
     from raftcoord.django import atomic, tx
 
-    task, backends = raftcoord.task(act), list[Any]()
+    task, backends = raftcoord.task(name="act")(act), list[Any]()
     with atomic():
         for name in "abc":
             ACTIONS[name] = lambda: backends.append(caches["default"])

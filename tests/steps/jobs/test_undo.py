@@ -34,7 +34,9 @@ decline = failing_step("undo-decline", CardError, refused=(CardError,))
 
 def fail_after_charge(shop: Shop, step: Any = charge) -> None:
     with suppress(KeyError, TimeoutError):
-        shop.client.run(lambda tx: (tx.step(step, "visa", 500), throw(KeyError)), key="k", timeout=30)
+        shop.client.run(
+            lambda tx: (tx.step(step, "visa", 500), throw(KeyError)), key="k", operation="order", timeout=30
+        )
 
 
 @EACH
@@ -151,7 +153,7 @@ def test_refused_retry_still_refunds_first_charge(shop: Shop, provider: Provider
     for hooks, error in ((provider.after, Crash()), (provider.hooks, CardDeclined("429"))):
         fail_once(hooks, "charge", error)
         with pytest.raises(type(error)):
-            shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k")
+            shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", operation="order")
     assert provider.refunded == ["charge-1"]
 
 

@@ -168,7 +168,12 @@ def test_step_added_while_worker_waits_for_claim_is_undone_first(
 ) -> None:
     def attempt(*amounts: int) -> None:
         with suppress(Crash):
-            shop.client.run(lambda tx: throw(Crash([tx.step(charge, "v", n) for n in amounts])), key="k", timeout=60)
+            shop.client.run(
+                lambda tx: throw(Crash([tx.step(charge, "v", n) for n in amounts])),
+                key="k",
+                operation="order",
+                timeout=60,
+            )
         shop.store.steps.update("number = 1", owner="in-line")
 
     def claim_after_retry(store: Store, step_id: str) -> str | None:

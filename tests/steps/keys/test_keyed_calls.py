@@ -43,7 +43,8 @@ DYING_CALLER = """
 import os, sys, raftcoord
 config, url, hall = sys.argv[1:]
 client = raftcoord.Client.from_config(raftcoord.Config.parse(config), resources={"orders": url})
-client.run(lambda tx: (tx.call(hall, "opera"), print(tx.txid, flush=True), os._exit(0)), key="k", timeout=300)
+work = lambda tx: (tx.call(hall, "opera"), print(tx.txid, flush=True), os._exit(0))
+client.run(work, key="k", operation="order", timeout=300)
 """
 
 
@@ -189,19 +190,21 @@ def test_real_refusal_needs_only_one_attempt(shop: Shop, seats: Seats) -> None:
 
     def click(_: int) -> None:
         with pytest.raises(Declined):
-            run(lambda tx: tx.call(seats.hall, "opera"), key="k")
+            run(lambda tx: tx.call(seats.hall, "opera"), key="k", operation="order")
 
     run = partial(shop.client.run, timeout=TIMEOUT_S, attempts=1, wait="completed")
     with pytest.raises(KeyError):
         run(fail, key="k")
-    assert run(lambda tx: book(tx, seats), key="competitor") == "booked"
+    assert run(lambda tx: book(tx, seats), key="competitor", operation="order") == "booked"
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(click, range(6)))
 
 
 @SQLITE
 def test_commit_of_a_deleted_key_is_a_competitor(shop: Shop, seats: Seats) -> None:
-    run = partial(shop.client.run, lambda tx: book(tx, seats), key="k", timeout=TIMEOUT_S, attempts=1)
+    run = partial(
+        shop.client.run, lambda tx: book(tx, seats), key="k", operation="order", timeout=TIMEOUT_S, attempts=1
+    )
     assert run() == "booked"
     shop.store.delete_keys_and_tasks()
     assert run() == "waiting list"
@@ -369,31 +372,31 @@ def test_role_without_rights_on_the_attempts_can_call(
     shop: Shop, seats: Seats, caplog: pytest.LogCaptureFixture
 ) -> None:
     role = seats.hall.replace("-", "_")
-    shop.client.run(lambda tx: book(tx, seats, "first"), key="first", timeout=TIMEOUT_S)
+    shop.client.run(lambda tx: book(tx, seats, "first"), key="first", operation="order", timeout=TIMEOUT_S)
     with psycopg.connect(shop.orders.url) as admin:
         admin.execute(f"CREATE ROLE {role} LOGIN")
         admin.execute(f"GRANT USAGE ON SCHEMA raftcoord TO {role}")
         admin.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA raftcoord TO {role}")
         admin.execute(f"REVOKE ALL ON raftcoord.rc_attempts FROM {role}")
     client = shop.new_client(resources={"orders": f"postgresql://{role}@{shop.orders.url.partition('@')[2]}"})
-    results = [client.run(lambda tx: book(tx, seats), key=key, timeout=TIMEOUT_S) for key in "ab"]
+    results = [client.run(lambda tx: book(tx, seats), key=key, operation="order", timeout=TIMEOUT_S) for key in "ab"]
     assert results == ["booked", "waiting list"]
 
     warning = next(each for each in caplog.messages if "GRANT" in each)
     with psycopg.connect(shop.orders.url) as admin:
         admin.execute(warning.partition("run: ")[2])
-    client.run(lambda tx: book(tx, seats, "ballet"), key="c", timeout=TIMEOUT_S)
+    client.run(lambda tx: book(tx, seats, "ballet"), key="c", operation="order", timeout=TIMEOUT_S)
     assert len(shop.store.select_attempts(request_key="")) == 2  # the notes of "first" and "c"
 
 
 def _through_client(shop: Shop, hall: str, **options: Any) -> None:
-    shop.client.run(lambda tx: tx.call(hall, "opera"), key="k", **options)
+    shop.client.run(lambda tx: tx.call(hall, "opera"), key="k", operation="order", **options)
 
 
 def _through_async_client(shop: Shop, hall: str, **options: Any) -> None:
     async def run() -> None:
         async with shop.async_client() as client:
-            await client.run(lambda tx: tx.call(hall, "opera"), key="k", **options)
+            await client.run(lambda tx: tx.call(hall, "opera"), key="k", operation="order", **options)
 
     asyncio.run(run())
 
@@ -401,7 +404,7 @@ def _through_async_client(shop: Shop, hall: str, **options: Any) -> None:
 def _through_session(shop: Shop, hall: str, **options: Any) -> None:
     engine = create_engine(shop.orders.url.replace("://", "+psycopg://"), poolclass=NullPool)
     with Session(attach(engine, "orders"), client=shop.client, **options) as session:
-        session.run(lambda _: session.call(hall, "opera"), key="k", attempts=1)
+        session.run(lambda _: session.call(hall, "opera"), key="k", operation="order", attempts=1)
 
 
 def _through_async_session(shop: Shop, hall: str, **options: Any) -> None:
@@ -410,7 +413,7 @@ def _through_async_session(shop: Shop, hall: str, **options: Any) -> None:
             create_async_engine(shop.orders.url.replace("://", "+asyncpg://"), poolclass=NullPool), "orders"
         )
         async with shop.async_client() as client, AsyncSession(engine, client=client, **options) as session:
-            await session.run(lambda _: session.call(hall, "opera"), key="k", attempts=1)
+            await session.run(lambda _: session.call(hall, "opera"), key="k", operation="order", attempts=1)
 
     asyncio.run(run())
 

@@ -77,7 +77,7 @@ def test_duplicate_raises_request_in_progress(shop: Shop) -> None:
     def original(tx: Attempt) -> None:
         shop.spend(tx)
         with pytest.raises(RequestInProgress, match="'k' is in progress"), raftcoord.separately():
-            shop.new_client().run(lambda tx: None, key="k", timeout=0.4, attempts=1)
+            shop.new_client().run(lambda tx: None, key="k", operation="order", timeout=0.4, attempts=1)
 
     shop.client.run(original, key="k", timeout=30)
     assert shop.spent == (1, 0)
@@ -110,7 +110,7 @@ def test_key_resolves_lost_one_phase_commit(shop: Shop, has_arrived: bool, monke
         raise ConnectionLost("the network is down")
 
     monkeypatch.setattr(ThreadIO, "run", losing)
-    assert shop.client.run(lambda tx: shop.spend(tx) and 7, key="k") == 7
+    assert shop.client.run(lambda tx: shop.spend(tx) and 7, key="k", operation="order") == 7
     assert shop.spent == (1, 0)
 
 
@@ -119,16 +119,17 @@ def test_keys_differ_by_case_and_scope(shop: Shop) -> None:
     requests = [("k", ""), ("K", ""), ("k", "alice"), ("k" * 255, "é" * 255)]
     for _ in range(2):
         for number, (key, scope) in enumerate(requests):
-            assert shop.client.run(lambda tx, n=number: shop.spend(tx) and n, key=key, scope=scope) == number
+            result = shop.client.run(lambda tx, n=number: shop.spend(tx) and n, key=key, operation="order", scope=scope)
+            assert result == number
     assert shop.spent == (4, 0)
 
 
 @SQLITE
 def test_same_key_with_different_fingerprint_raises_key_reused(shop: Shop) -> None:
-    assert shop.client.run(lambda tx: 1, key="k", fingerprint={"a": 1, "b": {2, 3}}) == 1
-    assert shop.client.run(lambda tx: 2, key="k", fingerprint={"b": {3, 2}, "a": 1}) == 1
+    assert shop.client.run(lambda tx: 1, key="k", operation="order", fingerprint={"a": 1, "b": {2, 3}}) == 1
+    assert shop.client.run(lambda tx: 2, key="k", operation="order", fingerprint={"b": {3, 2}, "a": 1}) == 1
     with pytest.raises(KeyReused):
-        shop.client.run(lambda tx: 3, key="k", fingerprint={"a": 2})
+        shop.client.run(lambda tx: 3, key="k", operation="order", fingerprint={"a": 2})
 
 
 @SQLITE
@@ -146,15 +147,15 @@ def test_refusal_sets_abort_code_and_frees_key(shop: Shop) -> None:
     (attempt,) = shop.store.select_attempts(request_key="k")
     answer = shop.client.status(attempt.txid)
     assert (answer.code, answer.cause) == ("CardDeclined", raftcoord.AbortCause.REFUSED)
-    assert (shop.client.run(lambda tx: 5, key="k"), shop.spent) == (5, (0, 0))
+    assert (shop.client.run(lambda tx: 5, key="k", operation="order"), shop.spent) == (5, (0, 0))
 
 
 @EACH
 def test_key_expires(shop: Shop) -> None:
     client = shop.new_client(key_ttl=0.05)
-    client.run(lambda tx: 1, key="unused")
-    assert client.run(lambda tx: 1, key="k") == 1
-    until(lambda: client.run(lambda tx: 2, key="k") == 2, "the end of the key")
+    client.run(lambda tx: 1, key="unused", operation="order")
+    assert client.run(lambda tx: 1, key="k", operation="order") == 1
+    until(lambda: client.run(lambda tx: 2, key="k", operation="order") == 2, "the end of the key")
     shop.store.delete_expired()
     assert not shop.store.select_keys(request_key="unused")
 
@@ -163,7 +164,7 @@ def test_key_expires(shop: Shop) -> None:
 @pytest.mark.parametrize("key", ["", "k" * 256, "k ", "a\nb", 4711, b"k"], ids=lambda key: repr(key)[:9])
 def test_invalid_key_is_refused_before_the_function_runs(shop: Shop, key: Any) -> None:
     with pytest.raises(LocalProtocolError, match="1 to 255 printable"):
-        shop.client.run(lambda tx: 1 / 0, key=key)
+        shop.client.run(lambda tx: 1 / 0, key=key, operation="order")
 
 
 @SQLITE
@@ -227,5 +228,5 @@ def test_scope_or_fingerprint_without_a_key_is_refused(shop: Shop, option: str) 
 @pytest.mark.parametrize("kind", [ConnectionLost, CardDeclined])
 def test_retry_hint_appears_only_for_unknown_outcome(shop: Shop, kind: type[Exception]) -> None:
     with pytest.raises(kind) as raised:
-        shop.client.run(lambda tx: throw(kind("failed")), key="k", attempts=1, timeout=60)
+        shop.client.run(lambda tx: throw(kind("failed")), key="k", operation="order", attempts=1, timeout=60)
     assert ("safe to repeat" in str(getattr(raised.value, "__notes__", ""))) is (kind is ConnectionLost)

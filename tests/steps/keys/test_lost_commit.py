@@ -175,7 +175,7 @@ def test_outcome_stays_unknown_while_lost_attempt_holds_the_key(shop: Shop) -> N
         "'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END'; CREATE CONSTRAINT TRIGGER wait AFTER INSERT ON "
         "slow_orders INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION wait(); SELECT pg_advisory_lock(1)"
     )
-    shop.client.run(lambda _: None, key=f"{key}-creates-tables", timeout=30)
+    shop.client.run(lambda _: None, key=f"{key}-creates-tables", operation="order", timeout=30)
     try:
         with ThreadPoolExecutor(1) as pool, pytest.raises(ConnectionLost):
             shop.client.run(buy, key=key, attempts=2, timeout=2)

@@ -35,7 +35,7 @@ def no_events() -> None:
 
 def crash_after(shop: Shop, work: Any) -> None:
     with pytest.raises(Crash):
-        shop.client.run(lambda tx: (work(tx), throw(Crash)), key="k", timeout=60)
+        shop.client.run(lambda tx: (work(tx), throw(Crash)), key="k", operation="order", timeout=60)
 
 
 @EACH
@@ -45,7 +45,12 @@ def test_retry_reuses_steps_only_up_to_first_difference(shop: Shop) -> None:
         shop.store.delete_all()
         crash_after(shop, lambda tx: [tx.step(grant_access, each) for each in "abc"])
         events.clear()
-        shop.client.run(lambda tx, retry=retry: [tx.step(grant_access, each) for each in retry], key="k", timeout=60)
+        shop.client.run(
+            lambda tx, retry=retry: [tx.step(grant_access, each) for each in retry],
+            key="k",
+            operation="order",
+            timeout=60,
+        )
         assert (shop.run_worker(), " ".join(events)) == ([], calls), retry
 
 
@@ -83,10 +88,10 @@ def test_new_call_waits_until_the_old_one_is_undone(shop: Shop, provider: Provid
     crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
     provider.hooks["refund"] = lambda: throw(OSError("503"))
     with pytest.raises(Unavailable, match="must be undone first"):
-        shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", attempts=1, timeout=60)
+        shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", operation="order", attempts=1, timeout=60)
     assert provider.paid == [1]
     provider.hooks.clear()
-    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", attempts=1, timeout=60)
+    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", operation="order", attempts=1, timeout=60)
     assert provider.paid == [2]
 
 
@@ -96,13 +101,19 @@ def test_held_undo_blocks_its_step_until_it_is_given_up(shop: Shop, provider: Pr
     grant = raftcoord.step(name="grant-with-refused-undo", strict_order=is_strict)(grant_access.function)
     grant.undo(lambda key, what: throw(raftcoord.Refused("the account is locked")))
     with pytest.raises(KeyError):
-        shop.client.run(lambda tx: (tx.step(grant, "a"), throw(KeyError)), key="k", timeout=60)
+        shop.client.run(lambda tx: (tx.step(grant, "a"), throw(KeyError)), key="k", operation="order", timeout=60)
     with pytest.raises(Unavailable, match="must be undone first"):
-        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(grant, "a")), key="k", attempts=1, timeout=60)
+        shop.client.run(
+            lambda tx: (tx.step(charge, "visa", 1), tx.step(grant, "a")),
+            key="k",
+            operation="order",
+            attempts=1,
+            timeout=60,
+        )
     assert (events, shop.problems()) == (["+a"], [(grant.name, "held")])
     assert len(provider.refunded) == (0 if is_strict else 1), "only strict_order blocks other steps"
     shop.store.steps.update("state = 'held'", state="given-up")
-    shop.client.run(lambda tx: tx.step(grant, "a"), key="k", attempts=1, timeout=60)
+    shop.client.run(lambda tx: tx.step(grant, "a"), key="k", operation="order", attempts=1, timeout=60)
     assert events == ["+a", "+a"]
 
 
@@ -123,7 +134,7 @@ def test_undo_failing_in_background_runs_in_caller_between_attempts(shop: Shop, 
     crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
     caller = threading.current_thread()
     provider.hooks["refund"] = lambda: threading.current_thread() is caller or throw(OSError("wrong thread"))
-    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", attempts=2, timeout=60)
+    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", operation="order", attempts=2, timeout=60)
     assert provider.paid == [2]
 
 
@@ -135,11 +146,13 @@ def test_always_failing_step_blocks_only_its_own_retry(shop: Shop, provider: Pro
 
     provider.hooks["charge"] = lambda: provider.calls[-1] != provider.calls[0] or throw(OSError("a stored 500"))
     with pytest.raises(OSError, match="500"):
-        shop.client.run(lambda tx: work(tx, "a"), key="k")
+        shop.client.run(lambda tx: work(tx, "a"), key="k", operation="order")
     with pytest.raises(Unavailable, match="must be undone first"):
-        shop.client.run(lambda tx: work(tx, "b"), key="k", attempts=1, timeout=60)
+        shop.client.run(lambda tx: work(tx, "b"), key="k", operation="order", attempts=1, timeout=60)
     assert (events[:3], provider.paid) == (["+a", "-a", "+b"], [])
-    shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500), key="k", attempts=1, timeout=60)
+    shop.client.run(
+        lambda tx: tx.step(charge_with_lookup, "visa", 500), key="k", operation="order", attempts=1, timeout=60
+    )
     assert (provider.paid, shop.problems()) == ([500], [("test-charge", "undoing")])
 
 
@@ -164,7 +177,7 @@ def test_retry_does_not_reuse_expired_provider_key(shop: Shop, provider: Provide
     crash_after(shop, lambda tx: tx.step(charge, "visa", 500))
     shop.store.steps.update("1 = 1", at_ms=0)
     with pytest.raises(Unavailable, match="must be undone first"):
-        shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", attempts=1, timeout=60)
+        shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", operation="order", attempts=1, timeout=60)
     assert (len(provider.calls), shop.problems()) == (1, [("test-charge", "held")])
 
 
@@ -172,7 +185,7 @@ def test_retry_does_not_reuse_expired_provider_key(shop: Shop, provider: Provide
 def test_expired_key_reuse_keeps_committed_steps(shop: Shop) -> None:
     client = shop.new_client(key_ttl=0.001)
     while len(events) < 2:
-        client.run(lambda tx: tx.step(grant_access, "a"), key="k", timeout=60)
+        client.run(lambda tx: tx.step(grant_access, "a"), key="k", operation="order", timeout=60)
     assert (shop.run_worker(), events) == ([], ["+a", "+a"])
 
 
@@ -222,6 +235,6 @@ def test_another_step_with_the_same_arguments_is_not_reused(shop: Shop, provider
 def test_undo_wait_uses_at_most_half_the_timeout(shop: Shop) -> None:
     crash_after(shop, lambda tx: tx.step(grant_access, "a"))
     with mock.patch.object(StepCalls, "_undo_in_thread", autospec=True, side_effect=StepCalls._undo_in_thread) as undo:
-        shop.client.run(lambda tx: tx.step(grant_access, "b"), key="k", timeout=60)
+        shop.client.run(lambda tx: tx.step(grant_access, "b"), key="k", operation="order", timeout=60)
     *_, wait_s = undo.call_args.args
     assert 10 < wait_s <= 30

@@ -25,9 +25,9 @@ def test_charge_of_retry_is_not_refunded_when_lookup_ignores_key(shop: Shop, pro
     debit.lookup(lambda key, card, cents: "charge-1" if provider.paid else None)
     fail_once(provider.hooks if retry else provider.after, "charge", OSError())
     with suppress(OSError):
-        shop.client.run(lambda tx: tx.step(debit, "visa", 950), key="k", timeout=60)
+        shop.client.run(lambda tx: tx.step(debit, "visa", 950), key="k", operation="order", timeout=60)
     if retry:
-        shop.client.run(lambda tx: tx.step(debit, retry[1], 950), key=retry[0], timeout=60)
+        shop.client.run(lambda tx: tx.step(debit, retry[1], 950), key=retry[0], operation="order", timeout=60)
     assert ([job.state for job in shop.run_worker()], provider.paid) == ((["held"], [950]) if retry else ([], []))
     shop.store.steps.update("state = 'committed'", due_ms=0)
     shop.store.delete_expired()
@@ -45,7 +45,7 @@ def test_lookup_is_trusted_only_if_it_honors_key(shop: Shop) -> None:
         debit.lookup(lambda key: lookup(key, visible) if visible else None)
         for _ in range(2):
             with suppress(IndexError):
-                shop.client.run(lambda tx: tx.step(debit), key=name, timeout=60)
+                shop.client.run(lambda tx: tx.step(debit), key=name, operation="order", timeout=60)
         visible.update({key: key for key in (keys if has_arrived else keys[1:])}, order=keys[1])
         shop.run_worker()
         return shop.store.steps.get(keys[0]).state, len(undone)
@@ -120,7 +120,7 @@ async def test_unawaited_after_commit_survives_later_driver_savepoint_rollback(
 def test_async_task_runs_async_step_with_sync_client(shop: Shop, provider: Provider) -> None:
     @raftcoord.task(name="renews")
     async def renew(key: str) -> None:
-        shop.client.run(lambda tx: tx.step(async_charge, "visa", 950), key=key, timeout=60)
+        shop.client.run(lambda tx: tx.step(async_charge, "visa", 950), key=key, operation="order", timeout=60)
 
     shop.new_client(worker=True).run(lambda tx: tx.after_commit(renew), timeout=60)
     until(lambda: shop.store.tasks.select("state = 'done'"), "the task")

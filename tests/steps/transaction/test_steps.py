@@ -90,7 +90,7 @@ def test_retry_reuses_charge_after_crash(shop: Shop, provider: Provider, has_res
     if not has_result:
         fail_once(provider.after, "charge", Crash())
     crash_after_charge(shop)
-    assert shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k") == "charge-1"
+    assert shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", operation="order") == "charge-1"
     assert (shop.run_worker(), provider.paid, provider.refunded) == ([], [500], [])
     assert "a retry took over" in shop.store.select_attempts(request_key="k")[0].reason
 
@@ -99,7 +99,7 @@ def test_retry_reuses_charge_after_crash(shop: Shop, provider: Provider, has_res
 def test_retry_after_the_undo_gets_a_new_charge(shop: Shop, provider: Provider) -> None:
     crash_after_charge(shop)
     assert (shop.run_worker(), provider.paid) == ([], [])
-    assert shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k") == "charge-2"
+    assert shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", operation="order") == "charge-2"
     assert (shop.run_worker(), provider.paid) == ([], [500])
 
 
@@ -107,7 +107,11 @@ def test_retry_after_the_undo_gets_a_new_charge(shop: Shop, provider: Provider) 
 @pytest.mark.parametrize("is_cleaned", [False, True])
 def test_retry_does_not_reuse_concurrently_undone_step(shop: Shop, provider: Provider, is_cleaned: bool) -> None:
     with pytest.raises(Crash):
-        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 500), throw(Crash)), key="k")
+        shop.client.run(
+            lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 500), throw(Crash)),
+            key="k",
+            operation="order",
+        )
     _, dead = shop.steps()
 
     def buy(tx: Attempt) -> str:
@@ -184,7 +188,7 @@ def test_lookup_is_retried_until_late_call_appears(shop: Shop, provider: Provide
 
 @SQLITE
 def test_call_is_not_retried_after_key_lifetime(shop: Shop, provider: Provider) -> None:
-    @raftcoord.step(key_lifetime=0.001)
+    @raftcoord.step(key_lifetime=0.001, name="forgetful")
     def forgetful(key: str, card: str, cents: int) -> None:
         provider.calls.append(key)
         time.sleep(0.002)
@@ -222,7 +226,7 @@ def test_worker_undoes_only_after_grace_period(shop: Shop, provider: Provider) -
 def test_step_is_undone_if_its_result_cannot_be_stored(shop: Shop) -> None:
     result, undone = object(), []
 
-    @raftcoord.step
+    @raftcoord.step(name="opaque")
     def opaque(key: str) -> object:
         return result
 
@@ -315,7 +319,7 @@ def test_lookup_finds_charge_to_refund_after_step_retry_is_refused(shop: Shop, p
     for hooks, error in ((provider.after, Crash()), (provider.hooks, CardDeclined())):
         fail_once(hooks, "charge", error)
         with pytest.raises(type(error)):
-            shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500), key="k")
+            shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500), key="k", operation="order")
     assert provider.refunded == ["charge-1"]
 
 
@@ -377,7 +381,9 @@ def test_step_with_unused_connection_does_not_warn(
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 def test_independent_serializable_requests_do_not_conflict(shop: Shop, provider: Provider) -> None:
-    shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.after_commit(confirm, 1)), key="first")
+    shop.client.run(
+        lambda tx: (tx.step(charge, "visa", 1), tx.after_commit(confirm, 1)), key="first", operation="order"
+    )
     shop.orders.sql("ANALYZE")  # the planner then scans the small tables
     together = threading.Barrier(4, timeout=60)
     shop.client._settings.around_home_commit = lambda: (together.wait(), nullcontext())[1]

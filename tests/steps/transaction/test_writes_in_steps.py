@@ -103,7 +103,7 @@ def test_write_through_session_is_refused(shop: Shop, provider: Provider, write:
     with sessions_of(shop)() as session:
         provider.hooks["charge"] = lambda: SESSION_WRITES[write](session)
         with pytest.raises(LocalProtocolError, match=REFUSAL):
-            session.run(lambda session: session.step(charge, "visa", 500), key="k")
+            session.run(lambda session: session.step(charge, "visa", 500), key="k", operation="order")
     assert_refunded(shop, provider)
 
 
