@@ -26,7 +26,7 @@ from raftcoord.client.txn.stages import Lifecycle
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers
 from raftcoord.databases.session import NO_BRANCH
-from raftcoord.django import handover, private
+from raftcoord.django import private
 from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE, check_before_step
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
@@ -220,8 +220,6 @@ class Rehearsal:
         self.enclosure = Enclosure(is_open=True)
         self._steps = _Steps(self._branches, self.operations)
         self._savepoints = contextlib.ExitStack()
-        for block in filter(None, (handover.claim_block(connections[alias]) for alias in branches)):
-            self._savepoints.push(block)
         self._savepoints.enter_context(self.savepoint())
         self._depths = {alias: len(connections[alias].atomic_blocks) for alias in branches}
 
@@ -234,13 +232,7 @@ class Rehearsal:
     def is_on(branches: Mapping[str, str]) -> bool:
         """Return whether all these aliases are in transactions that only a TestCase has started."""
         return bool(branches) and all(
-            {
-                private.is_from_testcase(each)
-                for each in connections[alias].atomic_blocks
-                if not handover.is_offered(each)
-            }
-            == {True}
-            for alias in branches
+            set(map(private.is_from_testcase, connections[alias].atomic_blocks)) == {True} for alias in branches
         )
 
     @contextlib.contextmanager

@@ -39,6 +39,7 @@ def read_tenant() -> str:
 
 # -- decorators above @atomic -----------------------------------------------------------------------------------------
 
+REFUSED_TWICE: Final = "LocalProtocolError LocalProtocolError: "
 SHAPES: Final = {
     "spend atomic buy": "200: credit order",
     "spend atomic pay": "200: credit order paid",
@@ -57,22 +58,24 @@ SHAPES: Final = {
     "read key buy": "200 200: order",
     "read refund key fail": "402 402: refund refund",
     "exempt spend key buy": "200 200: credit credit order",
+    "exempt spend key sold_out": "409 409: credit credit",
+    "key spend buy": "200 200: credit order",
+    "settle key buy": "200 200: order settled settled",
+    "spend key buy": REFUSED_TWICE,
+    "spend key sold_out": REFUSED_TWICE,
+    "spend refund key fail": REFUSED_TWICE,
+    "spend attempts flaky": "LocalProtocolError: ",
+    "repeat key fail": "KeyError KeyError: ",
 }
 """A shape names the decorators from the top, and then the view. Its result lists the responses and the effects."""
 
-CONTINUED_SHAPES: Final = {
-    "spend key buy": "200 200: credit order",
-    "spend settle key buy": "200 200: credit order settled",
-    "spend attempts flaky": "Unavailable: ",
-    "spend refund key fail": "402 402: ",
-    "spend postpone key fail": "LocalProtocolError LocalProtocolError: ",
-    "spend repeat key fail": "LocalProtocolError LocalProtocolError: ",
+TENANT_SHAPES: Final = {
     "tenant atomic bill": "200: north",
     "tenant audit atomic buy": "200: north order",
-    "tenant key bill": "200 200: north",
-    "tenant audit key buy": "200 200: north north order",
-    "function audit key bill": "200 200: south south south",
-    "tenant postpone key fail": "202 202: later later",
+    "key tenant audit bill": "200 200: north north",
+    "tenant key bill": REFUSED_TWICE,
+    "function key bill": REFUSED_TWICE,
+    "stable key bill": REFUSED_TWICE,
 }
 """The shapes that need PostgreSQL."""
 
@@ -110,6 +113,8 @@ def run_decorator(name: str, view: Callable[[], Any]) -> Any:
             run_sql("SET LOCAL app.tenant = north")
         case "function":
             run_sql("SELECT * FROM select_south()")
+        case "stable":
+            run_sql("SELECT select_east()")
         case "settle" | "audit":
             response = view()
             write("settled" if name == "settle" else read_tenant())
@@ -119,11 +124,11 @@ def run_decorator(name: str, view: Callable[[], Any]) -> Any:
         case "repeat":
             with suppress(KeyError):
                 return view()
-        case "refund" | "postpone":
+        case "refund":
             with suppress(KeyError):
                 return view()
-            write("refund" if name == "refund" else "later")
-            return HttpResponse(status=402 if name == "refund" else 202)
+            write("refund")
+            return HttpResponse(status=402)
     return view()
 
 
@@ -170,11 +175,11 @@ def test_decorators_stay_in_the_transaction_of_the_request() -> None:
     if connection.vendor == "postgresql":
         run_sql(
             "CREATE OR REPLACE FUNCTION select_south() RETURNS text LANGUAGE sql "
-            "AS $$SELECT set_config('app.tenant', 'south', true)$$"
+            "AS $$SELECT set_config('app.tenant', 'south', true)$$; "
+            "CREATE OR REPLACE FUNCTION select_east() RETURNS text STABLE LANGUAGE sql "
+            "AS $$SELECT set_config('app.tenant', 'east', true)$$"
         )
-        shapes |= CONTINUED_SHAPES
-    else:
-        shapes["spend key buy"] = "LocalProtocolError LocalProtocolError: "
+        shapes |= TENANT_SHAPES
     if connection.in_atomic_block:  # a TestCase has no retries
         shapes = {shape: result for shape, result in shapes.items() if "attempts" not in shape}
     assert {shape: run_shape(shape) for shape in shapes} == shapes
