@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import Context
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, CursorResult, NestedTransaction, RootTransaction, event
@@ -46,10 +45,6 @@ class Checkout(Connection):
     may_begin = True
     driver_session: DriverSession | None = None
     """During a request, receives the start and the error of each statement, even if the function catches it."""
-    before_transaction: Callable[[], None] | None = None
-    """Called at each statement before which a plain session would have begun its transaction."""
-    listeners_context: Context | None = None
-    """The context variables before the request's first function, and thus as the engine's listeners have seen them."""
     writes = _Writes()
     may_have_failed = False
     """Whether a statement of the request has failed, or may have done so without an error that SQLAlchemy reports."""
@@ -107,8 +102,6 @@ class Checkout(Connection):
         return self._observe(super().scalar, *arguments, **keywords)
 
     def _observe(self, method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        if self.before_transaction is not None and not self.in_nested_transaction():
-            self.before_transaction()
         savepoint = self.get_nested_transaction()
         is_watched = isinstance(savepoint, _Savepoint) and savepoint.watch_statement()
         if self.driver_session is not None:

@@ -3,7 +3,7 @@
 import logging
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final
@@ -17,14 +17,34 @@ from raftcoord.databases import drivers
 from raftcoord.databases.protocols import ConnectionLost
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.timeouts import borrow_socket, statement_timeout
+from raftcoord.errors import ConfigError
 from raftcoord.participants.managed.dispatch import Replies
 from raftcoord.participants.sql.orm import ASYNC_ADVICE, OrmConnection, is_accepted
 from raftcoord.participants.sql.statements import STATEMENT_TIMEOUT_S, apply_session_settings
 from raftcoord.participants.sqlalchemy.checkout import Checkout
-from raftcoord.participants.sqlalchemy.early_listeners import refuse_dependent_listeners
 from raftcoord.participants.sqlalchemy.outside_writes import refuse_outside_writes
 
 _log: Final = logging.getLogger("raftcoord.participants")
+_INDEPENDENT_MODULES: Final = ("sqlalchemy.engine.default", "opentelemetry.instrumentation.sqlalchemy.engine")
+"""The modules whose listeners need nothing from a function. They apply the engine's options, and count connections."""
+
+
+def refuse_early_listeners(engine: Engine) -> None:
+    """Raise ConfigError if listeners would run before a function, and may need the tenant that it selects.
+
+    A plain session runs them at its first statement. In a request they run before the function, because raftcoord's own
+    statements need the role or schema that they select. They cannot run again, since they may begin a transaction.
+    """
+    if engine.get_execution_options().get("raftcoord_connect_early"):
+        return
+    for listeners in (engine.pool.dispatch.checkout, engine.dispatch.engine_connect, engine.dispatch.begin):
+        if any(getattr(each, "__module__", "") not in _INDEPENDENT_MODULES for each in listeners):
+            raise ConfigError(
+                f"the engine's {listeners.name} listener runs before a participant's function, so it would miss a "
+                "tenant that the function selects. Move such code to the session's after_begin listener. If the "
+                "engine's listeners need nothing from the functions, create it with "
+                'execution_options={"raftcoord_connect_early": True}'
+            )
 
 
 class _KeptPool(StaticPool, NullPool):  # type: ignore[misc]
@@ -65,7 +85,6 @@ class SqlAlchemyConnection(OrmConnection):
         self._is_postgresql = engine.dialect.name == "postgresql"
         self._is_serving = False
         self._needs_new_checkout = False
-        self._stand_in_checkins = ExitStack()
         self._connection = self._checkout_class(engine, self._pool.connect())
         self.driver = self._connection.connection.dbapi_connection
         event.listen(self._pool, "close", self._record_close)
@@ -180,7 +199,6 @@ class SqlAlchemyConnection(OrmConnection):
             return self._serve_and_check_in(driver_session, work)
         finally:
             self._is_serving = False
-            self._stand_in_checkins.close()
 
     def _serve_and_check_in(self, driver_session: DriverSession, work: Callable[[], Replies]) -> Replies:
         # The next request's listeners run before its function, and must not see the tenant that this one sets.
@@ -230,16 +248,11 @@ class SqlAlchemyConnection(OrmConnection):
             self._connection.connection.commit = lambda: None  # type: ignore[method-assign]
         self._connection.commit()
 
-    @contextmanager
-    def _watch_call(self) -> Iterator[None]:
-        """Fail a call whose writes would go to another connection or tenant. Enter this in the function's context."""
-        with refuse_dependent_listeners(self._connection, self._stand_in_checkins), refuse_outside_writes(self._engine):
-            yield
-
     def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        refuse_early_listeners(self._engine)
         with (
             translate_errors(),
-            self._watch_call(),
+            refuse_outside_writes(self._engine),
             self._make_session(bind=self._connection, join_transaction_mode="create_savepoint") as session,
             self._connection.refuse_dropped_writes(session),
         ):

@@ -131,6 +131,7 @@ def test_level_that_function_sets_for_later_calls_gets_no_old_snapshot(url: str)
 def test_snapshot_of_listener_is_not_used(url: str, event: str, level: str) -> None:
     stack = STACKS["sqlalchemy"]()
     stack.connect(url, isolation_level=level, poolclass=sa.NullPool)
+    stack.engine.update_execution_options(raftcoord_connect_early=True)
 
     @sa.event.listens_for(stack.engine, event)
     def read(connection: sa.Connection) -> None:

@@ -50,7 +50,6 @@ class Application:
     MAY_BE_REFUSED = (
         "second session rolls back first",
         "joined session only flushes",
-        "tenant for a begin listener",
         "another connection writes",
         *_LEAVING_ACTIONS,
     )
@@ -70,7 +69,8 @@ class Application:
             actions.append("catch a lock timeout")
         if "reset" in listeners or "checkin" in listeners:
             actions += ["tenant in the database's session"] * 2
-        actions.append("tenant for a begin listener" if "begin" in listeners else "tenant in a context variable")
+        if "begin" not in listeners:  # the engine declares that it needs nothing from the functions
+            actions.append("tenant in a context variable")
         if pool not in ("StaticPool", "SingletonThreadPool"):  # their plain sessions share one transaction
             actions += ["second session rolls back", "second session rolls back first"]
             actions += ["another connection reads", "another connection writes"]
@@ -86,6 +86,7 @@ class Application:
         self.adapt = self._stack.adapt
         self.run_plainly = self._stack.run_plainly
         self._engine = self._stack.engine
+        self._engine.update_execution_options(raftcoord_connect_early=True)
         self._sessions = self._stack.sessions
         assert self._engine.dialect.is_async == (self.STACK is AsyncStack)
         self._kind = self._engine.dialect.name
@@ -166,7 +167,7 @@ class Application:
             event.listen(target, name, listener)
 
     def perform(self, session: orm.Session, action: str, number: int) -> None:
-        token = _tenant.set("acme" if action in ("tenant in a context variable", "tenant for a begin listener") else "")
+        token = _tenant.set("acme" if action == "tenant in a context variable" else "")
         try:
             self._prepare(session, action, number)
             self._sell(session, number)

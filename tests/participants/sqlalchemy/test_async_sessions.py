@@ -460,6 +460,7 @@ def test_context_variables_end_with_the_request(url: str, driver: str) -> None:
     seen = []
     sessions = make_sessions(url, driver)
     engine = sessions.kw["bind"].sync_engine
+    engine.update_execution_options(raftcoord_connect_early=True)
     sa.event.listen(engine, "checkout", lambda _, record, __: record.info.update(token=tenant.set("default")))
     sa.event.listen(engine, "checkin", lambda driver, record: driver and tenant.reset(record.info["token"]))
 
@@ -545,6 +546,7 @@ def test_listeners_of_the_transaction_share_its_context(url: str, driver: str) -
     seen = []
     sessions = make_sessions(url, driver)
     engine = sessions.kw["bind"].sync_engine
+    engine.update_execution_options(raftcoord_connect_early=True)
 
     def end(connection: sa.Connection) -> None:
         seen.append(tenant.get())

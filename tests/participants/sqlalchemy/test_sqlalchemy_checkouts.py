@@ -54,6 +54,7 @@ def start() -> Iterator[Start]:
 
                 def cancel(self, session: Any, payload: Any) -> None: ...
 
+            engine.update_execution_options(raftcoord_connect_early=True)
             stack.callback(engine.dispose)
             return stack.enter_context(closing(Shop("shop", SqlAlchemyDatabase(sessionmaker(engine)))))
 

@@ -3,18 +3,16 @@
 import asyncio
 import contextvars
 import itertools
-import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-import flask
 import pytest
 import sqlalchemy as sa
-from opentelemetry import trace
+from opentelemetry import metrics, trace
+from opentelemetry.instrumentation.sqlalchemy.engine import EngineTracer
 from sqlalchemy import event, orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
@@ -28,6 +26,7 @@ from raftcoord.types import TxId, Vote
 from tests.databases.banks import new_database
 from tests.databases.pooler import SESSIONS, Pooler
 from tests.participants.seat_participant import rows
+from tests.participants.sqlalchemy.sequences_sqlalchemy import run
 from tests.participants.sqlalchemy.stacks import STACKS
 from tests.support.until import until
 
@@ -69,8 +68,7 @@ class Shop:
         self.calls = 0
         self.stack.run_plainly(lambda session: session.execute(sa.text("CREATE TABLE sales (id INT PRIMARY KEY)")))
 
-    def order(self, function: Callable[[Any], object], name: str = "sales") -> Any:
-        """Run ``function`` as a participant's ``reserve``, and return the vote."""
+    def create(self, function: Callable[[Any], object], name: str = "sales") -> Any:
         shop = self
 
         class Sales(DatabaseParticipant):
@@ -80,7 +78,11 @@ class Shop:
 
             confirm = cancel = reserve
 
-        with closing(self.stack.adapt(Sales)(name, self.stack.make_adapter())) as sales:
+        return self.stack.adapt(Sales)(name, self.stack.make_adapter())
+
+    def order(self, function: Callable[[Any], object], name: str = "sales") -> Any:
+        """Run ``function`` as a participant's ``reserve``, and return the vote."""
+        with closing(self.create(function, name)) as sales:
             request = Prepare(TxId.new(), None, wall_ms() + 30_000)
             ((_, vote),) = sales.run([request]) or until(lambda: sales.run([]), "the retry")
         return vote
@@ -239,7 +241,8 @@ def test_transaction_that_a_checkout_listener_has_begun_cannot_write(shop: Shop)
             sell(connection, 2)
 
     counts: list[int] = []
-    listen(shop, "checkout", lambda: "SELECT count(*) FROM sales")
+    shop.engine.update_execution_options(raftcoord_connect_early=True)
+    event.listen(shop.engine, "checkout", lambda driver, *_: run(driver, "SELECT count(*) FROM sales"))
     assert "use a second engine" in shop.order(read_and_write).reason
     assert (counts, shop.list_sales()) == ([0], [])
     shop.check_application_can_write()
@@ -425,136 +428,30 @@ def test_no_vote_keeps_its_reason_after_a_second_session_is_closed(shop: Shop) -
 # -- listeners of the engine and pool
 
 
-def listen(shop: Shop, name: str, make_sql: Callable[[], str]) -> None:
-    def send(target: Any, *_: object) -> None:
-        if not (sql := make_sql()):
-            return
-        if name == "checkout":
-            with closing(target.cursor()) as cursor:
-                cursor.execute(sql)
-        else:
-            target.execute(sa.text(sql)).close()
-
-    event.listen(shop.engine, name, send)
-
-
 @on_each_stack
 @pytest.mark.parametrize("name", ["checkout", "engine_connect", "begin"])
 def test_function_is_refused_if_a_listener_misses_its_tenant(shop: Shop, name: str) -> None:
-    tenant = contextvars.ContextVar("tenant", default="")
-    listen(shop, name, lambda: tenant.get() and f"SELECT '{tenant.get()}'")
-
-    def reserve(session: Any) -> None:
-        sell(session, 1)
-        session.commit()
-        tenant.set("acme")
-        with suppress(Exception):
-            sell(session, 2)
-        tenant.set("")
-
-    assert "after_begin" in shop.order(reserve).reason
-    assert shop.list_sales() == []
-
-
-@on(SQLITE[0])
-@pytest.mark.parametrize("style", ["reads first", "tests for NULL", "random id", "function", "info"])
-def test_tenant_is_detected_however_the_listener_selects_it(shop: Shop, style: str) -> None:
-    tenant = contextvars.ContextVar("tenant", default="public")
-
-    def select_tenant(connection: sa.Connection) -> None:
-        if style == "reads first":
-            (current,) = connection.exec_driver_sql("SELECT 'public'").one()
-            if current != tenant.get():
-                connection.exec_driver_sql(f"SELECT '{tenant.get()}'").close()
-        elif style == "tests for NULL":
-            if connection.scalar(sa.text("SELECT NULL")) is None:
-                connection.exec_driver_sql(f"SELECT '{tenant.get()}'").close()
-        elif style == "random id":
-            connection.exec_driver_sql(f"SELECT '{tenant.get()}', '{uuid.uuid4()}'").close()
-        elif style == "function":
-            selected = tenant.get()
-            connection.connection.create_function("tenant", 0, lambda: selected)
-        else:
-            connection.info.update(id=uuid.uuid4(), tenant=tenant.get())
-
-    def reserve(session: Any) -> None:
-        tenant.set("acme")
-        sell(session, 1)
-
-    event.listen(shop.engine, "begin", select_tenant)
-    assert "after_begin" in shop.order(reserve).reason
-    assert shop.list_sales() == []
-
-
-@on("flask sqlite pysqlite")
-def test_tenant_in_flasks_g_is_detected(shop: Shop) -> None:
-    def reserve(session: Any) -> None:
-        flask.g.tenant = "acme"
-        sell(session, 1)
-
-    listen(shop, "begin", lambda: f"SELECT '{flask.g.get('tenant') if flask.g else None}'")
-    assert "after_begin" in shop.order(reserve).reason
-
-
-@on_each_stack
-@pytest.mark.parametrize("name", ["checkout", "engine_connect", "begin"])
-def test_listener_is_not_called_again_without_a_tenant(shop: Shop, name: str) -> None:
-    calls = []
-
-    def make_sql() -> str:
-        calls.append(trace.get_current_span().get_span_context().trace_id)
-        return f"SELECT {calls[-1]}, '{uuid.uuid4()}'"
-
-    def reserve(session: Any) -> None:
-        with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 7, is_remote=False))):
-            before = len(calls)
-            sell(session, int(Decimal(1) + 1))
-            session.commit()
-            sell(session, 3)
-            assert len(calls) == before > 0
-
-    listen(shop, name, make_sql)
-    assert shop.order(reserve) == Vote.yes()
+    sent = []
+    with closing(shop.create(lambda session: sell(session, 1))) as sales:
+        event.listen(shop.engine, name, lambda **_: sent.append(name), named=True)
+        assert f"the engine's {name} listener" in sales.prepare(TxId.new(), None).reason
+    assert (shop.calls, shop.list_sales()) == (0, [])
+    sent.clear()
+    with pytest.raises(ConfigError, match="raftcoord_connect_early"):
+        shop.create(print)
+    assert sent == []
+    shop.engine.update_execution_options(raftcoord_connect_early=True)
+    assert shop.order(lambda session: sell(session, 1)) == Vote.yes()
+    assert name in sent
 
 
 @on(SQLITE[0])
-def test_listeners_can_use_the_clock_next_to_an_unrelated_variable(shop: Shop) -> None:
-    logging_context = contextvars.ContextVar("logging_context", default="")
-    ticks = itertools.count()
-    seconds = [0]
-    event.listen(shop.engine, "checkout", lambda _, record, __: setattr(record, "checked_out_at", next(ticks) // 2))
-    event.listen(shop.engine, "engine_connect", lambda connection: connection.info.update(at=next(ticks) * 0.5))
-    event.listen(shop.engine, "engine_connect", lambda connection: connection.scalar(sa.select(1)))
-    listen(shop, "begin", lambda: f"SELECT {seconds[0]}")
-
-    def reserve(session: Any) -> None:
-        seconds[0] += 1
-        logging_context.set("reserve")
-        sell(session, 1)
-
-    assert shop.order(reserve) == Vote.yes()
-
-
-@on_each_stack
-@pytest.mark.parametrize("name", ["checkout", "engine_connect", "begin"])
-def test_independent_listener_sends_its_statement_once(shop: Shop, name: str) -> None:
-    span = contextvars.ContextVar("span", default="")
-    sent: list[None] = []
-    checkouts = []
-    shop.stack.run(shop.engine.dispose)
-    event.listen(shop.engine, "connect", lambda driver, _: driver.create_function("mark", 0, lambda: sent.append(None)))
-    event.listen(shop.engine, "checkout", lambda *_: checkouts.append(1))
-    event.listen(shop.engine, "checkin", lambda *_: checkouts.append(-1))
-    listen(shop, name, lambda: "SELECT mark()")
-
-    def reserve(session: Any) -> None:
-        before = len(sent)
-        span.set("reserve")
-        sell(session, 1)
-        assert len(sent) == before > 0
-
-    assert shop.order(reserve) == Vote.yes()
-    assert sum(checkouts) in (0, 1)  # the first connection is detached, and has no checkin
+def test_listeners_of_sqlalchemy_and_opentelemetry_are_accepted(shop: Shop) -> None:
+    shop.engine.update_execution_options(isolation_level="SERIALIZABLE", logging_token="shop")
+    EngineTracer(trace.NoOpTracer(), shop.engine, metrics.NoOpMeter("").create_up_down_counter("connections"))
+    assert shop.engine.dispatch.engine_connect
+    assert shop.engine.pool.dispatch.checkout
+    assert shop.order(lambda session: sell(session, 1)) == Vote.yes()
 
 
 # -- conflicts

@@ -506,6 +506,7 @@ def test_engine_listeners_run_in_each_request_and_its_pool_stays_free(shop: Shop
 
     participant = shop.create()
     begun = []
+    service.engine.update_execution_options(raftcoord_connect_early=True)
     event.listen(service.engine, "begin", lambda db: begun.extend(db.exec_driver_sql("SELECT 1")))
     assert shop.order(participant)
     assert (len(begun), service.engine.pool.checkedout()) == (2, 0)

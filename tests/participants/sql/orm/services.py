@@ -167,6 +167,7 @@ class SqlAlchemyService:
         if url.startswith("sqlite"):  # SQLAlchemy's recipe, without which a plain savepoint can commit
             self._sa.event.listen(self.engine, "connect", lambda driver, _: setattr(driver, "isolation_level", None))
             self._sa.event.listen(self.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+            self.engine.update_execution_options(raftcoord_connect_early=True)
         return self.stack.make_adapter()
 
     def savepoint(self, db: Any) -> Any:

@@ -65,11 +65,11 @@ def shop(request: pytest.FixtureRequest) -> Shop:
 
 
 @ON_POSTGRESQL
-@pytest.mark.parametrize(("listener", "schemas"), [("begin", []), ("after_begin", ["acme"])])
-def test_only_the_sessions_listener_sees_the_tenant(shop: Shop, listener: str, schemas: list[str]) -> None:
+def test_sessions_listener_sees_the_tenant(shop: Shop) -> None:
     tenant = ContextVar("tenant", default="public")
 
-    def select_schema(connection: Connection) -> None:
+    @event.listens_for(shop.sessions, "after_begin")
+    def select_schema(session: Session, transaction: object, connection: Connection) -> None:
         connection.exec_driver_sql(f"SET LOCAL search_path = {tenant.get()}, public")
 
     def sell(session: Session) -> None:
@@ -80,12 +80,8 @@ def test_only_the_sessions_listener_sees_the_tenant(shop: Shop, listener: str, s
 
     with shop.engine.begin() as connection:
         connection.exec_driver_sql("CREATE SCHEMA acme CREATE TABLE sales (id INTEGER)")
-    if listener == "begin":
-        event.listen(shop.engine, "begin", select_schema)
-    else:
-        event.listen(shop.sessions, "after_begin", lambda _session, _transaction, connection: select_schema(connection))
-    assert shop.reserve(sell) == bool(schemas)
-    assert [each for each in ("public", "acme") if shop.list_sales(f"{each}.sales")] == schemas
+    assert shop.reserve(sell)
+    assert (shop.list_sales(), shop.list_sales("acme.sales")) == ([], [1])
 
 
 # -- a second session on the connection
