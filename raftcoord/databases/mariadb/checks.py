@@ -11,6 +11,7 @@ from raftcoord.databases.mariadb.dialect import (
     NO_MARKER_TABLE_MESSAGE,
     NO_XA_ADVICE,
     NO_XA_CODES,
+    READ_ONLY_VARIABLES,
     RECOVER_EXPOSURE,
     quote_account,
     quote_name,
@@ -47,7 +48,7 @@ _MARKER_WRITE_STATEMENTS: Final = (
 )
 _SETTINGS_QUERY: Final = (
     "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'innodb_flush_log_at_trx_commit', 'innodb_flush_method', "
-    "'log_bin', 'sync_binlog', 'binlog_format', 'read_only', 'wsrep_on', 'binlog_storage_engine', "
+    "'log_bin', 'sync_binlog', 'binlog_format', 'read_only', 'innodb_read_only', 'wsrep_on', 'binlog_storage_engine', "
     "'legacy_xa_rollback_at_disconnect', 'tcp_keepalive_time', 'tcp_keepalive_interval', 'tcp_keepalive_probes', "
     "'wait_timeout')"
 )
@@ -98,7 +99,7 @@ class MariaDbChecks(ServerChecks):
         if is_setting_enabled(settings, "wsrep_on"):
             what = "the server is a node of a Galera cluster (wsrep_on), which does not replicate XA transactions"
             found.append(Finding(what, "specify a server without Galera in the resource's URL", True))
-        if is_setting_enabled(settings, "read_only"):
+        if any(is_setting_enabled(settings, name) for name in READ_ONLY_VARIABLES):
             fix = (
                 "use the current primary's host in the resource's URL. Switch read_only off only if this server is "
                 "that primary: writes to a replica or a former primary are missing from the other servers"
