@@ -16,11 +16,14 @@ _QUERIES: Final = {
         AND (c.oid IS NULL OR c.relkind NOT IN ('i', 't') AND c.relname <> '{keys}') LIMIT 1""",
     "sqlite": "SELECT 1 FROM raftcoord_touched WHERE tbl <> '{keys}' LIMIT 1",
 }
-_WRITE_COUNTERS: Final = (
+COUNT_WRITES: Final = (
     "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select', 'Com_update', 'Com_update_multi', "
-    "'Com_delete', 'Com_delete_multi', 'Com_replace', 'Com_replace_select', 'Com_load', 'Com_call_procedure')"
+    "'Com_delete', 'Com_delete_multi', 'Com_replace', 'Com_replace_select', 'Com_load')"
 )
-"""MySQL and MariaDB show an ordinary user only how many statements of each kind the session has run."""
+"""MySQL and MariaDB show an ordinary user only how many statements of each kind the session has run.
+
+The counters include the statements inside procedures, so a CALL itself is not counted.
+"""
 _CHANGES: Final = """SELECT 'rows', coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint
     FROM pg_catalog.pg_stat_xact_all_tables
     UNION ALL SELECT 'locks', count(*) FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation
@@ -40,7 +43,7 @@ def count_writes(dialect: Dialect) -> SqlProgram[int]:
 
 def read_counter(dialect: Dialect) -> SqlProgram[int]:
     """Return a server's count of the session's writes, which is comparable within one transaction."""
-    query = _CHANGES if dialect.name == "postgresql" else _WRITE_COUNTERS
+    query = _CHANGES if dialect.name == "postgresql" else COUNT_WRITES
     return sum(int(count) for _, count in (yield Statement(query, reads=True)).rows)
 
 
