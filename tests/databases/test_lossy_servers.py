@@ -99,6 +99,14 @@ def test_full_page_writes_counts_too(own_postgresql: DatabaseServer, other: Sqli
         assert_refused(refused.value, setting)
 
 
+def test_neon_is_accepted(own_postgresql: DatabaseServer, other: SqliteBank, client: Client) -> None:
+    with closing(PostgreSqlBank(own_postgresql)) as bank, lossy(own_postgresql):
+        bank.sql(f"ALTER DATABASE {bank.database} SET neon.timeline_id = '1f'")
+        transfer(client, bank, other)
+        with closing(drivers.connect(bank.url)) as session:
+            assert session.run(session.database.checks.check_durability()) == []
+
+
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_commit_in_one_database_continues(shop: ServerBank, is_recorded: bool, client: Client) -> None:
     with lossy(shop.server), closing(shop.connect()) as connection, client.transaction() as tx:

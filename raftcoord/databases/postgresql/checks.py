@@ -11,7 +11,7 @@ from raftcoord.databases.postgresql.dialect import (
     RAISE_MAX_PREPARED_ADVICE,
     RESTART_ORDER,
 )
-from raftcoord.databases.postgresql.durability import list_lossy_settings, read_lossy_settings
+from raftcoord.databases.postgresql.durability import read_lossy_settings
 from raftcoord.databases.protocols import (
     INIT_COMMAND,
     Finding,
@@ -58,8 +58,7 @@ _KNOWN_BUGS: Final = (
 _SETTINGS_QUERY: Final = f"""SELECT current_setting('server_version_num')::int, pg_is_in_recovery(),
     current_setting('default_transaction_read_only')::bool, current_setting('max_prepared_transactions')::int,
     current_setting('max_connections')::int, (SELECT count(*) FROM pg_prepared_xacts),
-    EXISTS (SELECT FROM {MARKER_LOOKUP}), current_setting('fsync')::bool,
-    current_setting('full_page_writes')::bool, current_setting('synchronous_commit'), quote_ident(current_user),
+    EXISTS (SELECT FROM {MARKER_LOOKUP}), current_setting('synchronous_commit'), quote_ident(current_user),
     current_setting('synchronous_standby_names') <> '',
     format('ALTER ROLE %I IN DATABASE %I', session_user, current_database())"""
 """Settings belong to the login, even if it has a default role. Those for one database override all others."""
@@ -120,8 +119,8 @@ class PostgreSqlChecks(ServerChecks):
 
     def check(self) -> SqlProgram[list[Finding]]:
         result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
-        version, standby, read_only, allowed, connections, prepared, marks, fsync, pages = result.rows[0][:9]
-        commits, user, has_standby, alter_role = result.rows[0][9:]
+        version, standby, read_only, allowed, connections, prepared, marks = result.rows[0][:7]
+        commits, user, has_standby, alter_role = result.rows[0][7:]
         found = list(_check_version(version))
         if standby:
             found.append(
@@ -143,7 +142,7 @@ class PostgreSqlChecks(ServerChecks):
             found += yield from _check_privileges(user)
         else:
             found.append(Finding("there is no table raftcoord.marks", INIT_COMMAND, True))
-        found += list_lossy_settings(has_fsync=fsync, has_full_page_writes=pages)
+        found += yield from read_lossy_settings()
         if commits == "off" or (commits == "local" and has_standby):
             loss = "a crash" if commits == "off" else "a failover"
             what = f"synchronous_commit is {commits}: {loss} loses the latest commits that were not prepared"

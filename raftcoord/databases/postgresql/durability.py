@@ -5,13 +5,21 @@ from typing import Final
 from raftcoord.databases.durability import LossySetting
 from raftcoord.databases.protocols import Finding, SqlProgram, Statement
 
+_RISKS: Final = {
+    "fsync": "a power failure may lose prepared and committed transactions",
+    "full_page_writes": "a power cut in the middle of a write may damage the database",
+}
+_IS_OFF: Final = (
+    "(pg_catalog.current_setting('{}') = 'off' AND pg_catalog.current_setting('neon.timeline_id', true) IS NULL)"
+)
+"""Neon turns these settings off, because its storage service keeps the commits."""
+_CONDITIONS: Final = [_IS_OFF.format(name) for name in _RISKS]
+
 FAIL_IF_LOSSY: Final = (
-    "SELECT pg_catalog.current_setting('raftcoord.server_can_lose_commits') "
-    "WHERE 'off' IN (pg_catalog.current_setting('fsync'), pg_catalog.current_setting('full_page_writes'))"
+    f"SELECT pg_catalog.current_setting('raftcoord.server_can_lose_commits') WHERE {' OR '.join(_CONDITIONS)}"
 )
 """A query that raises 42704 if ``read_lossy_settings`` would find a setting. It then reads one that does not exist."""
 
-_QUERY: Final = "SELECT current_setting('fsync')::bool, current_setting('full_page_writes')::bool"
 _FIX: Final = (
     "remove {0}=off from the server's command line, or run: ALTER SYSTEM SET {0} = on; SELECT pg_reload_conf()"
 )
@@ -19,16 +27,9 @@ _FIX: Final = (
 
 def read_lossy_settings() -> SqlProgram[list[Finding]]:
     """Return the server's lossy settings. No transaction may be open."""
-    ((fsync, pages),) = (yield Statement(_QUERY, reads=True, outside=True)).rows
-    return list_lossy_settings(has_fsync=fsync, has_full_page_writes=pages)
-
-
-def list_lossy_settings(*, has_fsync: bool, has_full_page_writes: bool) -> list[Finding]:
-    found: list[Finding] = []
-    if not has_fsync:
-        what = "fsync is off: a power failure may lose prepared and committed transactions"
-        found.append(LossySetting(what, _FIX.format("fsync"), False))
-    if not has_full_page_writes:
-        what = "full_page_writes is off: a power cut in the middle of a write may damage the database"
-        found.append(LossySetting(what, _FIX.format("full_page_writes"), False))
-    return found
+    (are_off,) = (yield Statement(f"SELECT {', '.join(_CONDITIONS)}", reads=True, outside=True)).rows
+    return [
+        LossySetting(f"{name} is off: {risk}", _FIX.format(name), False)
+        for (name, risk), is_off in zip(_RISKS.items(), are_off, strict=True)
+        if is_off
+    ]

@@ -39,8 +39,6 @@ POSTGRESQL_SETTINGS = {
     "connections": 100,
     "prepared": 3,
     "marks": True,
-    "fsync": True,
-    "pages": True,
     "commits": "on",
     "user": "app",
     "has_standby": False,
@@ -553,8 +551,10 @@ def test_missing_resolver_is_warning(tmp_path: Path) -> None:
 
 
 def postgresql(**changed: Any) -> list[Finding]:
+    are_off = (not changed.pop("fsync", True), not changed.pop("pages", True))
     settings = {**POSTGRESQL_SETTINGS, **changed}
     replies: Mapping[str, Any] = {
+        "full_page_writes": [are_off],
         "server_version_num": [tuple(settings.values())],
         "has_schema_privilege": [(True,) * 4],
     }
@@ -688,6 +688,7 @@ def test_durability_check_omits_settings_that_lose_no_ordinary_commit(changed: d
 def test_advice_protects_replicas_and_former_primaries() -> None:
     (read_only,), (engine,) = mysql(read_only="ON"), mysql(binlog_storage_engine="innodb")
     (filters,) = mysql({"STATUS": [("bin.01", 1, "shop", "")]})
+    assert mysql(innodb_read_only="ON") == [read_only]
     assert "former primary" in read_only.fix
     assert "SET GLOBAL" not in read_only.fix
     for finding in (engine, filters):
