@@ -179,7 +179,7 @@ async def test_replace_participant_requires_unambiguous_identity() -> None:
         (await bank("a", ONE).join(served)).leave()
         await async_until(lambda: not served.node.sessions.names())
         nobody = await client.refused("replace_participant", "a", None, "ops")
-        assert (nobody.code, "no other state was refused here" in nobody.message) == ("unavailable", True)
+        assert (nobody.code, "no new state was refused here" in nobody.message) == ("unavailable", True)
         await refused(bank("a", OTHER), served)
         await refused(bank("a", THIRD), served)
         two = (await client.refused("replace_participant", "a", None, "ops")).message
@@ -192,6 +192,20 @@ async def test_replace_participant_requires_unambiguous_identity() -> None:
             assert "32 hex digits" in (await client.refused("replace_participant", "a", bad, "ops")).message
         assert "your name must have" in (await client.refused("replace_participant", "a", THIRD, " ")).message
         assert (await client.ask("replace_participant", "a", THIRD, "ops"))["identity"] == THIRD
+
+
+async def test_replace_returns_to_the_old_state_only_by_its_identity() -> None:
+    async with serving_one() as served:
+        client = await Caller.of(served)
+        (await bank("a", ONE).join(served)).leave()
+        await async_until(lambda: not served.node.sessions.names())
+        for restarted in (OTHER, ONE):
+            await refused(bank("a", restarted), served)
+            assert (await client.ask("replace_participant", "a", None, "ops"))["identity"] == OTHER
+        (await bank("a", OTHER).join(served)).leave()
+        await async_until(lambda: not served.node.sessions.names())
+        assert f"--identity {ONE}" in (await client.refused("replace_participant", "a", None, "ops")).message
+        assert (await client.ask("replace_participant", "a", ONE, "ops"))["identity"] == ONE
 
 
 async def test_concurrent_replace_reports_conflict() -> None:
@@ -230,7 +244,7 @@ async def test_unconfirmed_replace_returns_not_known() -> None:
 async def test_repeated_replace_succeeds_and_is_audited_once(is_given: bool) -> None:
     async with serving_one() as served:
         client, running = await Caller.of(served), await bank("a", ONE).join(served)
-        for count, identity in enumerate((OTHER, THIRD, OTHER, THIRD), 1):
+        for count, identity in enumerate((OTHER, THIRD, ONE, OTHER), 1):
             served.clock.ms += 1
             running.leave()
             await async_until(lambda: not served.node.sessions.names())
