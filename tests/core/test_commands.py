@@ -46,7 +46,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(EndKeyGap, times),
     st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=4).map(tuple)),
     st.builds(AdvanceHorizon, st.integers(0, (1 << 48) - 1)),
-    st.builds(SetClusterId, texts),
+    st.builds(SetClusterId, texts, st.none() | times),
     st.builds(Heuristic, txids, texts, texts, times),
     st.builds(Acknowledge, txids, texts, texts, times),
     st.builds(ReplaceIdentity, texts, identities),

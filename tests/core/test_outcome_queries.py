@@ -9,11 +9,12 @@ from raftcoord import limits
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Propose, Query, ReadBarrier
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import DIGESTS_VERSION, RaiseVersion
+from raftcoord.core.tables.version import DIGESTS_VERSION, FOUNDED_VERSION, RaiseVersion
 from raftcoord.errors import (
     ForgottenTxid,
     FutureTxid,
@@ -77,6 +78,14 @@ def resolve(branch: str | None = None, digest: str = "") -> Callable[[Here], Que
     return lambda here: outcome_queries.resolve(here, T, NOW_MS, branch, digest=digest)
 
 
+def plain_resolve(here: Here) -> Query[Any]:
+    return outcome_queries.resolve(here, T, NOW_MS + 9, may_be_foreign=True)
+
+
+def founded(at_ms: int) -> tuple[Command, ...]:
+    return RaiseVersion(FOUNDED_VERSION), SetClusterId("ab" * 8, at_ms)
+
+
 def complete(*branches: str) -> Callable[[Here], Query[Any]]:
     return lambda here: outcome_queries.complete(here, T, branches or None)
 
@@ -123,6 +132,21 @@ TABLE: dict[str, Asked] = {
     "resolve of nothing": Asked((), resolve(), ((Propose, APPLIED),), ABORTED),
     "resolve that lost to a commit": Asked((), resolve(), ((Propose, decide(COMMIT, "a")),), COMMITTED),
     "resolve that is not confirmed": Asked((), resolve(), ((Propose, LOST),), InDoubt),
+    # An earlier ledger may have committed a txid that is older than this one.
+    "resolve before the founding": Asked(founded(NOW_MS + 1), plain_resolve, ((ReadBarrier, MAJORITY),), FORGOTTEN),
+    "resolve of a commit before the founding": Asked(
+        founded(NOW_MS + 1), plain_resolve, ((ReadBarrier, decide(COMMIT, "a")),), COMMITTED
+    ),
+    "resolve on a node that lacks the founding": Asked(
+        (), plain_resolve, ((ReadBarrier, list(founded(NOW_MS + 1))),), FORGOTTEN
+    ),
+    "resolve during the founding": Asked((), plain_resolve, ((ReadBarrier, MAJORITY),), Unavailable),
+    "resolve at the founding": Asked(founded(NOW_MS), plain_resolve, ((Propose, APPLIED),), ABORTED),
+    "a branch from before the founding": Asked(founded(NOW_MS + 1), resolve("a"), ((Propose, APPLIED),), ABORTED),
+    "resolve after a founding by a wrong clock": Asked(
+        founded(2 * NOW_MS), plain_resolve, ((Propose, APPLIED),), ABORTED
+    ),
+    "resolve in an upgraded cluster": Asked(founded(NOW_MS + 1)[::-1], plain_resolve, ((Propose, APPLIED),), ABORTED),
     # The outcome from a branch's perspective.
     "a branch of the commit": Asked((decide(COMMIT, "a"),), status("a"), (), COMMITTED),
     "a branch that the commit does not name": Asked((decide(COMMIT, "a"),), status("b"), (), ABORTED),

@@ -50,7 +50,7 @@ class ClusterRequests(ABC):
         return self.send(lambda executor: executor.decide(txid, verdict, branches, reason, timeout, grace, **why))
 
     def resolve(self, txid: TxId, seconds: float) -> Coroutine[Any, Any, Answer]:
-        return self.send(lambda executor: executor.resolve(txid, None, clamp_timeout(seconds)))
+        return self.send(lambda executor: executor.resolve_own(txid, clamp_timeout(seconds)))
 
     def ask[R: tuple[Any, ...], A](
         self, operation: Operation[R, A], *args: Any, seconds: float

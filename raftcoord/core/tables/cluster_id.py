@@ -1,4 +1,4 @@
-"""The ledger table that stores the cluster id, its ticket keys and the identities from ``ReplaceIdentity``."""
+"""The ledger table that stores the cluster id, its founding time, its ticket keys and the enrolled identities."""
 
 from collections.abc import Mapping
 from typing import Any, ClassVar, NamedTuple, Self
@@ -16,15 +16,19 @@ from raftcoord.core.tables.table import (
     Tables,
 )
 from raftcoord.core.tables.ticket_keys import TICKET_KEYS_FIELD, SetTicketKeys
-from raftcoord.core.tables.version import SHARED_KEYS_VERSION
+from raftcoord.core.tables.version import FOUNDED_VERSION, SHARED_KEYS_VERSION, ClusterVersion
 from raftcoord.errors import check
 from raftcoord.types import is_identity
 
 
 class SetClusterId(NamedTuple):
-    """Set the cluster id (16 hex digits). Only the first such command takes effect."""
+    """Set the cluster id (16 hex digits). Only the first such command takes effect.
+
+    ``founded_ms`` is the first leader's clock (Unix time, ms). It must be None below FOUNDED_VERSION.
+    """
 
     cluster: str
+    founded_ms: int | None = None
 
     def bounds_error(self, horizon_ms_max: int) -> str:
         return ""
@@ -34,6 +38,8 @@ class SetClusterId(NamedTuple):
         match row:
             case (_, str(cluster)):
                 return cls(cluster)
+            case (_, str(cluster), founded_ms) if type(founded_ms) is int:
+                return cls(cluster, founded_ms)
         return None
 
 
@@ -60,6 +66,7 @@ class ClusterIdTable(Table):
     name = "founding"
     fields: ClassVar[dict[str, TableField]] = {
         "cluster": TableField(""),
+        "founded_ms": TableField(0),
         "enrolled": TableField({}),
         "ticket_keys": TICKET_KEYS_FIELD,
     }
@@ -67,6 +74,8 @@ class ClusterIdTable(Table):
     def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.cluster: str = stored.fields.get("cluster", "")
+        self.founded_ms: int = stored.fields.get("founded_ms", 0)
+        """When the cluster was founded (Unix time, ms). It is 0 if that happened below FOUNDED_VERSION."""
         self.enrolled: Mapping[str, str] = dict(stored.fields.get("enrolled", {}))
         self.ticket_keys: SetTicketKeys = stored.fields.get("ticket_keys", TICKET_KEYS_FIELD.default)
 
@@ -74,6 +83,8 @@ class ClusterIdTable(Table):
         if self.cluster:
             return UNCHANGED
         self.cluster = self.pending.fields["cluster"] = command.cluster
+        if command.founded_ms and self.ledger[ClusterVersion].number >= FOUNDED_VERSION:
+            self.founded_ms = self.pending.fields["founded_ms"] = command.founded_ms
         return CHANGED
 
     def _replace_identity(self, command: ReplaceIdentity, term: int, index: int) -> ApplyResult:

@@ -174,6 +174,7 @@ async def test_new_cluster_uses_newest_common_version(others_run: NodeRelease | 
         is_newest = others_run not in (OF_OLDEST_VERSION, None)
         assert n1.proposed(RaiseVersion) == ([RaiseVersion(NEWEST)] if is_newest else [])
         assert n1.consensus.ledger.version == (NEWEST if is_newest else OLDEST)
+        assert [each.founded_ms for each in n1.proposed(SetClusterId)] == [n1.clock.ms if is_newest else None]
 
 
 async def found_late(served: Served) -> str:

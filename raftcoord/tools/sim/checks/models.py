@@ -17,7 +17,7 @@ from raftcoord.consensus.entries import decode_members
 from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, decode_entry_header
 from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
-from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
+from raftcoord.core.tables.cluster_id import ClusterIdTable, ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.commits import KEPT_MAX, RESOURCE_PERIOD_MS, Commits, RecordCommit
 from raftcoord.core.tables.damages import LOSS_CODE, Acknowledge, ChooseOutcome, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
@@ -89,23 +89,26 @@ class FoundingModel(TableModel):
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
         self.cluster = ""
+        self.founded_ms = 0
         self.enrolled: dict[str, str] = {}
         self.keys = SetTicketKeys(0, ())
 
     def apply(self, command: Command, term: int, index: int) -> None:
         match command:
-            case SetClusterId(cluster):
-                self.cluster = self.cluster or cluster
+            case SetClusterId(cluster, founded_ms) if not self.cluster:
+                self.cluster = cluster
+                self.founded_ms = founded_ms or 0
             case ReplaceIdentity(name, identity):
                 self.enrolled[name] = identity
             case SetTicketKeys() if command.number - 1 == self.keys.number:
                 self.keys = command
 
     def expected_contents(self) -> Any:
-        return {"cluster": self.cluster, "enrolled": self.enrolled, "keys": self.keys}
+        return {"cluster": (self.cluster, self.founded_ms), "enrolled": self.enrolled, "keys": self.keys}
 
     def read_contents(self, ledger: Ledger) -> Any:
-        return {"cluster": ledger.cluster, "enrolled": dict(ledger.enrolled), "keys": ledger.ticket_keys}
+        cluster = (ledger.cluster, ledger[ClusterIdTable].founded_ms)
+        return {"cluster": cluster, "enrolled": dict(ledger.enrolled), "keys": ledger.ticket_keys}
 
 
 class MembersModel(TableModel):

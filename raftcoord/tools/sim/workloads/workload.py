@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from raftcoord._internal.abort_reasons import OLDER_CODE
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.deadlines import GRACE_S
 from raftcoord.core.protocols.results import fencing_token
@@ -18,12 +19,13 @@ from raftcoord.errors import InDoubt, LocalProtocolError, Overloaded, RaftcoordE
 from raftcoord.participants.interface import Participant
 from raftcoord.tools.history.operations import CallKind, RecordedCall
 from raftcoord.tools.sim.checks.invariants import InvariantChecker
+from raftcoord.tools.sim.checks.models import FoundingModel
 from raftcoord.tools.sim.faults.fault import Fault
 from raftcoord.tools.sim.workloads.banks import make_overlapping_transfer
 from raftcoord.tools.sim.world.cluster import World
 from raftcoord.tools.sim.world.events import emit_note
 from raftcoord.tools.sim.world.loop import Process
-from raftcoord.types import Payload, TxId, Verdict
+from raftcoord.types import Payload, State, TxId, Verdict
 
 MakePayloads = Callable[[Sequence[str], random.Random], Mapping[str, Payload]]
 Audit = Callable[[Mapping[str, Participant]], str]
@@ -369,8 +371,13 @@ class Workload:
             answer = await send()
             outcome = str(answer.state)
             self._log_event(name, f"receives: {answer.state} (term {answer.term}, index {answer.index})", txid)
-            operation.complete(self._next_event_number(), answer.state, answer.term, answer.index)
-            self._invariants.on_answer(name, txid, answer.state, answer.term, answer.index, since)
+            state = answer.state
+            if state is State.FORGOTTEN and answer.code == OLDER_CODE:  # the cluster can still decide it
+                state = State.UNDECIDED
+                is_older = txid.ms < self._invariants.ledger_model[FoundingModel].founded_ms
+                self._invariants.require(is_older, "one outcome", f"{name} received: {answer.reason}", txid)
+            operation.complete(self._next_event_number(), state, answer.term, answer.index)
+            self._invariants.on_answer(name, txid, state, answer.term, answer.index, since)
         except (Unavailable, Overloaded, LocalProtocolError) as error:
             outcome = type(error).__name__
             self._log_event(name, f"receives: {outcome}: {error}", txid)
