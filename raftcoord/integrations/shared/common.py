@@ -13,7 +13,7 @@ from raftcoord.client.txn.retry import RetryPolicy, finalize_result, run_request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import as_unavailable, transient_cause, unwrap_error
 from raftcoord.errors import LocalProtocolError, RaftcoordError
-from raftcoord.integrations.shared.http import after_commit
+from raftcoord.integrations.shared.http import mark_as_committed
 from raftcoord.steps.keys.request import Request
 
 _JITTER: Final = random.SystemRandom()
@@ -79,6 +79,14 @@ def require_sync_client(client: object, function: str) -> Client:
     )
 
 
+class FailedAfterCommit(Exception):
+    """Carries the application's exception past the retries, which would repeat the committed writes."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__()
+        self.error = error
+
+
 def run_with_retries[T](
     request: Request,
     block: Callable[[], AbstractContextManager[Transaction]],
@@ -102,17 +110,21 @@ def run_with_retries[T](
                 result = finalize_result(last, work())
         except Exception as error:
             if last is not None and Integration(last).has_committed:  # never retry a commit or report it as refused
-                raise after_commit(error) from error
+                raise FailedAfterCommit(mark_as_committed(error)) from None
             is_translated = isinstance(error, RaftcoordError) or not isinstance(error, wrapped)
             if is_translated or not transient_cause(error):
                 raise
             raise as_unavailable(error) from error
         return result
 
-    result = run_request(request, run_attempt, RetryPolicy(attempts, _JITTER), lambda: last, completion)
+    try:
+        result = run_request(request, run_attempt, RetryPolicy(attempts, _JITTER), lambda: last, completion)
+    except FailedAfterCommit as failure:
+        raise failure.error from failure.error.__cause__
     if (run_hooks := request.if_committed.get(request.committed_by)) is not None:
         try:
             run_hooks()
         except Exception as error:
-            raise after_commit(error) from error
+            raised = mark_as_committed(error)
+            raise raised from raised.__cause__
     return result

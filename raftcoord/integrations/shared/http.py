@@ -11,6 +11,7 @@ from raftcoord.errors import (
     KeyReused,
     Overloaded,
     ParticipantUnavailable,
+    RaftcoordError,
     Refused,
     RequestInProgress,
     Unavailable,
@@ -97,12 +98,28 @@ REFUSED: Final = Answered(
 NOT_COMMITTED: Final = tuple(row.error for row in STATUSES)
 """The errors to catch and pass to ``answer``. They include InDoubt, whose transaction may have committed."""
 
+_COMMITTED_ATTRIBUTE: Final = "_raftcoord_follows_commit"
+"""Marks a hook's exception, so that ``answer`` does not report that nothing was changed."""
+
 _log: Final = logging.getLogger("raftcoord.http")
 
 
 def after_commit(error: Exception) -> RuntimeError:
     """Wrap an error from a post-commit hook, so that it is not mistaken for a failed transaction."""
     return RuntimeError(f"the transaction is committed, but work after the commit has failed: {error}")
+
+
+def mark_as_committed(error: Exception) -> Exception:
+    """Return the exception to raise for a hook's ``error`` after a commit.
+
+    It is ``error`` itself, unless that is one of raftcoord's, which would seem to describe the committed transaction.
+    """
+    if isinstance(error, RaftcoordError | Refused):
+        wrapped = after_commit(error)
+        wrapped.__cause__ = error
+        return wrapped
+    vars(error)[_COMMITTED_ATTRIBUTE] = True
+    return error
 
 
 def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[str, str]]:
@@ -132,7 +149,7 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
         text = "a request with this idempotency key is in progress; repeat it later to get its response"
         return {"error": text, "code": "RequestInProgress"}, 409, {"Retry-After": str(RETRY_AFTER_S)}
     if not isinstance(error, NOT_COMMITTED):
-        if not is_connect_error(error):
+        if not is_connect_error(error) or hasattr(error, _COMMITTED_ATTRIBUTE):
             raise error
         error = Unavailable(f"{type(error).__name__}: {error}")
     _log.warning("%s: %s", type(error).__name__, "; ".join([str(error), *getattr(error, "__notes__", ())]))

@@ -56,9 +56,7 @@ def listed_difference(name: str, kind: str, extra: str, host: dict[str, Any]) ->
         case "close_in_block", _, _:
             return {"seen": ["TransactionManagementError from NoneType"], "data": rolled_back}
         case "failing_hook_of_decorated_function", _, "second database":  # Django's second commit comes after the hook
-            return {"seen": ["RuntimeError"], "data": [*host["data"][:-1], [["second"]]]}
-        case "failing_hook_of_decorated_function", _, _:
-            return {"seen": ["RuntimeError"]}
+            return {"data": [*host["data"][:-1], [["second"]]]}
         case "nested_block_on_other_database", _, _:
             return {"seen": ["LocalProtocolError", *seen], "data": [_UNCHANGED, *host["data"][1:]]}
         case "execute_wrapper", _, "savepoint":
@@ -131,7 +129,7 @@ def test_programs_behave_as_in_django(
         instead = listed_difference(name, SETUPS[setup][1], extra, host)
         if instead:
             assert name in LISTED
-            assert instead["seen"] != host["seen"], f"{name} with {extra} does not differ"
+            assert host | instead != host, f"{name} with {extra} does not differ"
         is_ending_different = "data" in instead or name == "serialization_failure_before_mark"
         differences += [
             f"{name} with {extra}, {what}:\n  expected {value}\n  observed {ours[what]}"
