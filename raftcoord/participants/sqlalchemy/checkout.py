@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, CursorResult, NestedTransaction, RootTransaction, event
@@ -50,6 +51,11 @@ class Checkout(Connection):
     """Whether a statement of the request has failed, or may have done so without an error that SQLAlchemy reports."""
     _omits_release = False
 
+    @cached_property
+    def after_commit(self) -> list[Callable[[], None]]:
+        """The sessions' listeners that wait for the request's commit."""
+        return []
+
     def begin(self) -> RootTransaction:
         if not self.may_begin:
             raise InvalidRequestError(
@@ -72,7 +78,7 @@ class Checkout(Connection):
     def omit_last_release(self) -> Iterator[None]:
         """Send no RELEASE for the block's commit of the function's session, because raftcoord's own includes it.
 
-        After an error it is still sent. If it fails, the session's ``after_commit`` listeners do not run.
+        After an error it is still sent, so that the session's commit fails as a plain one does.
         """
         self._omits_release = True
         try:

@@ -21,6 +21,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.participants.managed.dispatch import Replies
 from raftcoord.participants.sql.orm import ASYNC_ADVICE, OrmConnection, is_accepted
 from raftcoord.participants.sql.statements import STATEMENT_TIMEOUT_S, apply_session_settings
+from raftcoord.participants.sqlalchemy.after_commit import delay_listeners
 from raftcoord.participants.sqlalchemy.checkout import Checkout
 from raftcoord.participants.sqlalchemy.outside_writes import refuse_outside_writes
 
@@ -196,9 +197,16 @@ class SqlAlchemyConnection(OrmConnection):
                     raise ConnectionLost("the pool has replaced it")
         self._is_serving = True
         try:
-            return self._serve_and_check_in(driver_session, work)
+            replies = self._serve_and_check_in(driver_session, work)
         finally:
             self._is_serving = False
+        ((request, reply),) = replies
+        try:
+            for fire in self._connection.after_commit if is_accepted(reply) else ():
+                self._run(fire)
+        except Exception:
+            _log.exception("transaction %s: an after_commit listener has failed, and is not repeated", request.txid)
+        return replies
 
     def _serve_and_check_in(self, driver_session: DriverSession, work: Callable[[], Replies]) -> Replies:
         # The next request's listeners run before its function, and must not see the tenant that this one sets.
@@ -256,6 +264,7 @@ class SqlAlchemyConnection(OrmConnection):
             self._make_session(bind=self._connection, join_transaction_mode="create_savepoint") as session,
             self._connection.refuse_dropped_writes(session),
         ):
+            delay_listeners(session, self._connection)
             result = call_blocking(function, session, *arguments, advice=ASYNC_ADVICE, **keywords)
             with self._connection.omit_last_release():
                 session.commit()
