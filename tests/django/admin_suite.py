@@ -4,11 +4,13 @@ import io
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
 from django.contrib.staticfiles.testing import StaticLiveServerTestCase
 from django.core.management import call_command
+from django.db import connections
 from django.test import Client, override_settings
 
 import raftcoord
@@ -101,6 +103,17 @@ class Page(testing.TransactionTestCase):
         assert [PAGE.encode() in each.get("/admin/").content for each in visitors] == [False, False, True, True]
         self.assertNotContains(viewer.get(PAGE), "Retry")
         assert (work(), LogEntry.objects.count()) == ([], 0)
+
+    def test_only_the_public_schema_has_the_page(self) -> None:
+        place_orders()
+        operator, form = log_in("operator", "retry"), {"name": "confirm"}
+        with mock.patch.object(connections["default"], "schema_name", "north", create=True):  # as django-tenants does
+            answers = operator.get(PAGE), operator.get(PAGE, {"key": "order-1"}), operator.post(PAGE, form)
+            assert [each.status_code for each in answers] == [403, 403, 403]
+            self.assertNotContains(operator.get("/admin/"), PAGE)
+            with override_settings(PUBLIC_SCHEMA_NAME="north"):
+                self.assertContains(operator.get(PAGE), "confirm")
+        assert work() == []
 
     def test_retry_is_logged_and_leaves_held_refund(self) -> None:
         held, operator = place_orders(), log_in("ada", "retry")
