@@ -175,7 +175,7 @@ class Installation:
         orders, stock = map(int, self.cluster.pod("shop").run(*SHELL, code).split())
         print(f"books: {self.confirmed} orders confirmed, {orders} stored, {STOCK - stock} taken from the stock")
         assert self.confirmed <= orders == STOCK - stock
-        audit = self.run("rc doctor --audit")
+        audit = self.run("rc doctor --audit --without default --without stock")
         (summary,) = re.findall(r"^\d+ contradictions?;.*", audit, re.MULTILINE)
         print(f"audit: {summary}")
         assert summary.startswith("0 "), audit

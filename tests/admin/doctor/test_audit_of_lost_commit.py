@@ -36,4 +36,4 @@ def audit_lost_commit(options: list[str]) -> list[int]:
 @pytest.mark.nightly
 def test_only_an_audit_with_a_participants_url_finds_a_lost_commit(in_new_process: NewProcess) -> None:
     assert in_new_process(audit_lost_commit, ["--participant=bank=sqlite:///bank.db"]) == [6, 1]
-    assert in_new_process(audit_lost_commit, []) == [0, 0]
+    assert in_new_process(audit_lost_commit, []) == [2, 0]

@@ -190,7 +190,7 @@ def test_forget_warns_of_another_name_for_the_same_state(site: Transfers) -> Non
     site.serve("credits")
     run(site, f"raftcoord txn close bank-b {txid} --as ann --why renamed -y")
     assert "same state as credits" in run(site, "raftcoord participant forget bank-b --as ann", succeeds=False)
-    audit = f"raftcoord doctor --audit --participant bank-b={site.url}"
+    audit = f"raftcoord doctor --audit --participant bank-b={site.url} --without bank-a --without credits"
     assert str(txid) in run(site, audit, succeeds=False)
     site.serve("bank-b")
     until(lambda: not has_prepared_branch(site))
