@@ -27,6 +27,9 @@ lazy from raftcoord.steps.keys.request import Request
 _BRANCH_ENDED_MESSAGE: Final = (
     "its transaction was ended inside the block; use tx.savepoint() instead of a commit or rollback"
 )
+_KEPT_CHANGES_ADVICE: Final = (
+    "A retry would repeat those changes. Check their rows, and convert such tables with ALTER TABLE ... ENGINE = InnoDB"
+)
 
 
 class HomeHooks(Protocol):
@@ -87,6 +90,7 @@ class Enlistments:
         """The id of the cluster, once the nodes have admitted the transaction."""
         self._was_refused = False
         """Whether ``admit`` raised an error that revealed the txid. If so, the nodes must record the outcome."""
+        self._kept_changes: list[str] = []
 
     @property
     def savepoints(self) -> Savepoints:
@@ -269,8 +273,8 @@ class Enlistments:
     # -- rolling back --------------------------------------------------------------------------------------------------
 
     async def discard(self, branch: EnlistedBranch) -> None:
-        """Roll one branch back, and continue without it."""
-        await self._roll_back(branch)
+        """Roll back a branch that the application has not used, and continue without it."""
+        await branch.roll_back(self._io, branch.session.dialect.rollback(branch.gid, touched=False))
         self.branches.remove(branch)
 
     async def roll_back_all(self) -> None:
@@ -278,5 +282,13 @@ class Enlistments:
             if not branch.ended:
                 await self._roll_back(branch)
 
-    async def _roll_back(self, branch: EnlistedBranch) -> None:
-        await branch.roll_back(self._io, branch.session.dialect.rollback(branch.gid, touched=branch.touched))
+    def describe_kept_changes(self) -> str:
+        """Return what the databases could not roll back, or "". Such a transaction must not be retried."""
+        return ". ".join([*self._kept_changes, _KEPT_CHANGES_ADVICE]) if self._kept_changes else ""
+
+    async def _roll_back(self, branch: EnlistedBranch, *, is_shared: bool = False) -> None:
+        def record(what: str) -> None:
+            self._kept_changes.append(f"the rollback of branch {branch.gid.branch!r} is incomplete: {what}")
+
+        abort = branch.session.dialect.abort(branch.gid, record, touched=branch.touched, is_shared=is_shared)
+        await branch.roll_back(self._io, abort)

@@ -11,6 +11,7 @@ from raftcoord.databases.mariadb.dialect import (
     NO_MARKER_TABLE_MESSAGE,
     NO_XA_ADVICE,
     NO_XA_CODES,
+    NONTRANSACTIONAL_TABLES_QUERY,
     READ_ONLY_VARIABLES,
     RECOVER_EXPOSURE,
     quote_account,
@@ -37,11 +38,6 @@ ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
 _MISSING_PRIVILEGE_CODE: Final = "1227"
 _CONVERTIBLE_ENGINES: Final = ("myisam", "aria")
 """Engines that only store rows. Others forward, discard or export them, which would end with a conversion to InnoDB."""
-_NONTRANSACTIONAL_TABLES_QUERY: Final = (
-    "SELECT t.TABLE_NAME, t.ENGINE FROM information_schema.TABLES AS t "
-    "JOIN information_schema.ENGINES AS e ON e.ENGINE = t.ENGINE WHERE t.TABLE_SCHEMA = DATABASE() "
-    "AND t.TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED') AND e.TRANSACTIONS <> 'YES' ORDER BY t.TABLE_NAME"
-)
 _MARKER_WRITE_STATEMENTS: Final = (
     "INSERT INTO raftcoord_marks (gid) VALUES ('')",
     "DELETE FROM raftcoord_marks WHERE gid = ''",
@@ -155,7 +151,7 @@ class MariaDbChecks(ServerChecks):
         return found
 
     def list_nontransactional_tables(self) -> SqlProgram[list[NontransactionalTable]]:
-        result = yield Statement(_NONTRANSACTIONAL_TABLES_QUERY, reads=True)
+        result = yield Statement(NONTRANSACTIONAL_TABLES_QUERY, reads=True)
         rows = [(to_text(name), to_text(engine)) for name, engine in result.rows]
         # A MERGE table stops working when one of its parts is converted.
         has_merge_table = any(engine.lower() == "mrg_myisam" for _, engine in rows)

@@ -105,8 +105,9 @@ class JoinedEnlistments(Enlistments):
             is_final = isinstance(failure.error, Aborted) and not failure.error.cause.retryable
             self._join.is_doomed = not (is_final and self._service_calls.prepared_branches)
         await super().roll_back_all()
+        self._join.has_kept_changes = bool(self.describe_kept_changes())
 
-    async def _roll_back(self, branch: EnlistedBranch) -> None:
+    async def _roll_back(self, branch: EnlistedBranch, *, is_shared: bool = True) -> None:
         """Roll back the branch, or just close its connection if PREPARE may have been sent.
 
         A prepared branch is not rolled back here, because its gid may belong to a duplicate request.
@@ -114,4 +115,4 @@ class JoinedEnlistments(Enlistments):
         if branch.touched:
             await branch.close(self._io)
         else:
-            await branch.roll_back(self._io, branch.session.dialect.rollback_open(branch.gid))
+            await super()._roll_back(branch, is_shared=is_shared)

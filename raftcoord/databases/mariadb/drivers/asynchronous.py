@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import secrets
 from contextlib import AbstractAsyncContextManager
+from functools import cache
 from typing import Any
 
 from raftcoord.databases.mariadb import results
@@ -102,6 +103,14 @@ class AiomysqlSession(_AsyncSession):
         return results.keep_result_async(self.connection)
 
     def _new_cursor(self) -> Any:
-        from aiomysql import Cursor
+        return self.connection.cursor(_make_aiomysql_cursor_class())
 
-        return self.connection.cursor(Cursor)
+
+@cache
+def _make_aiomysql_cursor_class() -> type:
+    """Return a cursor class that does not turn the server's warnings into Python's, which a filter can raise."""
+    from aiomysql import Cursor
+
+    async def ignore(*_: object) -> None: ...
+
+    return type("Cursor", (Cursor,), {"_show_warnings": ignore})

@@ -317,6 +317,7 @@ MariaDbServer.statements = compile_handlers(
     (rf"XA COMMIT {_XID}$", MariaDbServer._xa_commit),
     (rf"XA ROLLBACK {_XID}$", MariaDbServer._xa_rollback),
     (r"XA RECOVER$", MariaDbServer._xa_recover),
+    (r"SHOW WARNINGS$|SELECT t\.TABLE_NAME", lambda server, connection: query_result([])),
     (r"SELECT .* 'Waiting for semi-sync ACK%'", lambda server, connection: query_result([])),
     (r"SELECT CAST\(@@read_only AS CHAR\)", lambda server, connection: query_result([(0,)])),
     (r"START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY$", MariaDbServer.take_snapshot),
