@@ -12,12 +12,13 @@ from raftcoord.api.messages import voters
 from raftcoord.api.messages.roster import NodeAddress, RosterCache
 from raftcoord.api.operations import Operation
 from raftcoord.config import Address
-from raftcoord.errors import Overloaded
+from raftcoord.errors import Overloaded, RaftcoordError
 from raftcoord.participants.interface import WrongCluster
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.instance import Instance
 from raftcoord.participants.worker.links import LinkListener, WorkerLink
 from raftcoord.rpc.connection import Connection
+from raftcoord.rpc.local_secret import SecretFile, SecretRefused, build_secret_fields
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
@@ -39,6 +40,7 @@ class NodeLinks:
         listener: LinkListener,
         addresses: Collection[Address | NodeAddress],
         keyring: Keyring | None,
+        secret: SecretFile | None,
         *,
         allow_remote: bool,
     ) -> None:
@@ -47,6 +49,9 @@ class NodeLinks:
         self._tally = tally
         self._listener = listener
         self._keyring = keyring
+        self._secret = secret
+        self.fatal_error: SecretRefused | None = None
+        """The refusal that ends the worker, because a retry is useless."""
         self._hello: dict[str, Any] = {"name": instance.name, "instance": instance.id}
         self._hello[voters.PARALLEL_CALLS] = instance.participant._parallel_calls
         if instance.cluster_name:
@@ -71,7 +76,14 @@ class NodeLinks:
         return WorkerLink(endpoint, self._instance.label, self._build_hello, self._instance.env, self._listener, tls)
 
     def _build_hello(self) -> dict[str, Any]:
-        return self._hello if self._keyring is None else self._hello | self._keyring.hello_fields
+        return self._hello | (
+            build_secret_fields(self._secret) if self._keyring is None else self._keyring.hello_fields
+        )
+
+    def on_dial_failure(self, error: RaftcoordError) -> None:
+        if isinstance(error, SecretRefused) and not self._instance.is_one_of_several:
+            self.fatal_error = error
+            self._agenda.wake()
 
     def add_to_hello(self, **fields: str) -> None:
         self._hello |= fields
