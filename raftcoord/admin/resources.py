@@ -14,7 +14,7 @@ from raftcoord.databases import schema
 from raftcoord.databases.drivers import connect
 from raftcoord.databases.durability import judge_settings
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.owners import Owner, claim
+from raftcoord.databases.owners import Owner, claim, delete_row, is_guest
 from raftcoord.databases.protocols import (
     BranchStatus,
     ConnectionLost,
@@ -128,11 +128,12 @@ def listing(config: Config) -> list[ListedResource]:
         return found
 
 
-def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupResult:
+def make_marks(config: Config, resource: ResourceConfig, cluster: str, *, is_home: bool = False) -> SetupResult:
     """Create the marker table if it is missing, add the resource's owner row, and check the database.
 
     ``cluster`` is the cluster id, or "" if the id is unknown. Without the id, the owner row is left for the resolver to
-    add later. Without nodes, the tables for keys, steps and tasks are created too.
+    add later. The database may belong to other clusters too. With ``is_home``, or without nodes, the tables for keys,
+    steps and tasks are created too.
 
     Raises Unavailable if the database is unreachable. Raises ConfigError if the database rejects a statement or belongs
     to another resource.
@@ -140,11 +141,15 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
     with session_of(resource, "; run this with a url whose user may create tables there, once") as session:
         schema.create_marker_table(session)
         if cluster:
-            claim(session, Owner(cluster, resource.name), resource.elsewhere(config.resources))
+            owner = Owner(cluster, resource.name)
+            claim(session, owner, resource.elsewhere(config.resources), may_share=True)
+            if is_guest(session, owner):
+                delete_row(session, owner.guest_flag)
         findings = session.run(session.database.checks.check())
         findings = judge_settings(findings, checks_durability=resource.checks_durability(), has_nodes=config.has_nodes)
-        if not config.has_nodes:
+        if is_home or not config.has_nodes:
             create_tables(session, resource)
+        if not config.has_nodes:
             findings = [each for each in findings if not isinstance(each, PrepareFinding)]
         return SetupResult(bool(cluster), findings)
 

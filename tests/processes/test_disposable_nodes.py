@@ -3,7 +3,7 @@
 import secrets
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +12,10 @@ import pytest
 
 from raftcoord import Client, ConfigError
 from raftcoord._internal.env import wall_ms
-from raftcoord.admin.doctor import databases as doctor
+from raftcoord.admin.resources import make_marks
 from raftcoord.config import Config
 from raftcoord.databases import drivers, local_ledgers, schema
+from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import execute
 from raftcoord.processes import commands, sharing
@@ -59,13 +60,7 @@ def make_database(kind: str, directory: Path, request: pytest.FixtureRequest) ->
     return f"sqlite:///{directory}/a"
 
 
-def doctor_warns(url: str) -> bool:
-    return any("ledgers" in row for row in doctor.check_database(ResourceConfig.from_url("a", url), wall_ms).rows)
-
-
-def test_local_nodes_share_one_database_unless_both_use_locks(
-    tmp_path: Path, postgresql: DatabaseServer, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_local_nodes_share_one_database_unless_both_use_locks(tmp_path: Path, postgresql: DatabaseServer) -> None:
     url = with_marks(postgresql.create_database(f"d{secrets.token_hex(6)}"))
     sql(
         url,
@@ -78,16 +73,15 @@ def test_local_nodes_share_one_database_unless_both_use_locks(
                 tx.enlist(connection, "a").execute("INSERT INTO orders VALUES (1)")
         assert sql(url, "SELECT count(*) FROM orders") == [(2,)]
         assert len(sql(url, postgresql.database.dialect.owners_query(one.cluster_id()))) == 2
-        assert not doctor_warns(url)
-        assert "the ledger in" not in caplog.text
+        for name, client in (("one", one), ("two", two)):
+            with pytest.raises(ConfigError, match=f"refuses locks: .* resource init -c .*{name}$"):
+                client.lock("payout")
+            make_marks(config := Config.load(tmp_path / name), config.resource("a"), client.cluster_id())
         with one.lock("payout"):
             with pytest.raises(ConfigError, match="another local node"), two.lock("payout"):
                 pass
             with pytest.raises(ConfigError, match="another local node"), two.transaction(locks=["payout"]):
                 pass
-            assert "is new, but the database 'a' was used with another one" in caplog.text
-            until(lambda: "with another local node" in caplog.text, "a program warns")
-        assert doctor_warns(url)
         with Client.local(tmp_path / "one", {"a": url}) as sibling, sibling.lock("payout"), one.lock("refund"):
             pass
         with pytest.raises(ConfigError, match="another local node"):
@@ -145,26 +139,37 @@ def test_first_lock_is_granted_inside_a_sqlite_transaction(tmp_path: Path, reque
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
-def test_local_nodes_sharing_databases_warn_until_one_is_inactive(
-    tmp_path: Path, kind: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+def test_new_ledger_is_refused_if_it_is_needed_or_the_old_one_was(
+    tmp_path: Path, kind: str, request: pytest.FixtureRequest
 ) -> None:
+    def is_accepted(cluster: str, count: int) -> bool:
+        with suppress(ConfigError):
+            SharedDatabaseMonitor(config, both[:count], lambda: cluster).check_databases()
+            return True
+        return False
+
     (tmp_path / "b").touch()
     url = make_database(kind, tmp_path, request)
     both = [ResourceConfig.from_url("a", with_marks(url)), ResourceConfig.from_url("b", f"sqlite:///{tmp_path}/b")]
     config = write_local_config(tmp_path, 1)
-    SharedDatabaseMonitor(config, both, lambda: ONE).check_databases(is_new=True)
-    assert not caplog.text
-    assert not doctor_warns(url)
-    second = SharedDatabaseMonitor(config, both, lambda: TWO)
-    second.check_databases()
-    second.check_databases()
-    assert caplog.text.count(f"another local node (cluster {ONE})") == 1
-    assert doctor_warns(url)
+    assert is_accepted(ONE, 2)
+    assert [is_accepted(TWO, count) for count in (2, 1, 2)] == [False, kind != "mariadb", False]
+    make_marks(config, both[0], TWO)
+    assert is_accepted(TWO, 2)
+    assert is_accepted(ONE, 2)
     with closing(drivers.connect(url)) as session:
-        local_ledgers.renew(session, TWO, wall_ms() + 2 * local_ledgers.RECENT_MS)
-    assert not doctor_warns(url)
-    SharedDatabaseMonitor(config, both, lambda: TWO).check_databases(is_new=True)
-    assert "is new, but the database 'a' was used with another one" in caplog.text
+        session.run(session.dialect.add_owner(Owner(ONE, "a").join_flag))
+    assert not is_accepted("3" * 16, 1)
+
+
+def test_guest_is_registered_once_its_database_is_up(tmp_path: Path, postgresql: DatabaseServer) -> None:
+    name = f"d{secrets.token_hex(6)}"
+    url = with_marks(postgresql.create_database(name))
+    sql(url, f"INSERT INTO raftcoord.marks VALUES ('{Owner(ONE, 'a')}')")
+    sql(postgresql.url(), f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+    with Client.local(tmp_path, {"a": url}) as client:
+        sql(postgresql.url(), f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+        until(lambda: sql(url, f"SELECT 1 FROM raftcoord.marks WHERE gid = '{Owner(client.cluster_id(), 'a')}'"))
 
 
 @pytest.fixture

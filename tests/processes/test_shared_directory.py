@@ -4,14 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import Client
+from raftcoord import Client, ConfigError
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
+from tests.support.shell import Shell
 
 
 @pytest.mark.cluster
 @pytest.mark.slow("starts a node, and a resolver for each new resource")
-def test_each_service_keeps_its_home_database(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_service_keeps_its_home_database(tmp_path: Path) -> None:
     def home_of(*names: str, home: str | None = None) -> str:
         for name in names:
             (tmp_path / name).touch()
@@ -21,8 +22,9 @@ def test_each_service_keeps_its_home_database(tmp_path: Path, caplog: pytest.Log
 
     try:
         assert [home_of("orders"), home_of("stock", home="stock"), home_of("orders")] == ["orders", "stock", "orders"]
-        assert "is changing" not in caplog.text
+        with pytest.raises(ConfigError, match=r"are in 'stock'.*: raftcoord resource init depot --home$"):
+            home_of("stock", "depot", home="depot")
+        assert Shell(Config.load(tmp_path / "node")).run("resource", "init", "depot", "--home").code == 0
         assert home_of("stock", "depot", home="depot") == "depot"
-        assert "remain in 'stock'." in caplog.text
     finally:
         LocalCluster(Config.load(tmp_path / "node")).stop_all()

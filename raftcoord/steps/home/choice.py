@@ -3,7 +3,7 @@
 import logging
 import os
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -61,7 +61,7 @@ class Home:
                 f"({', '.join(names) or 'there are none'}){did_you_mean(str(name), names)}"
             )
         self._name = name
-        self._own = [each for each in resources if each.name in own] or resources
+        self.own_resources = [each for each in resources if each.name in own] or resources
         self.undo_after_ms = _to_milliseconds("undo_after", undo_after)
         self._kept_ms = _to_milliseconds("key_ttl", key_ttl)
         self.ledger = Ledger(is_awaited=len(resources) > 1, has_nodes=has_nodes)
@@ -105,7 +105,7 @@ class Home:
                             if not self._has_nodes and (found := setup.describe_stranded_branches(session, resource)):
                                 _log.warning("%s. %s", found, setup.STRANDED_ADVICE)
                         if self._name is not None and setup.find_tables(session) is None:
-                            self._warn_of_other_homes()
+                            check_new_home(resource, self.own_resources)
                         prefix = setup.create_tables(session, resource)
                     self.opened = Store(resource, prefix, self._kept_ms, self.ledger, migrate_until=until)
         return self.opened
@@ -158,17 +158,6 @@ class Home:
         if self.opened is not None:
             self.opened.close()
 
-    def _warn_of_other_homes(self) -> None:
-        """Warn if another resource has the tables. That is allowed, since each application can have its own home."""
-        if others := find_homes([each for each in self._own if each.name != self._name])[0]:
-            _log.warning(
-                "the home database is changing to %r, but the existing keys, steps and tasks remain in %s. If an "
-                "earlier request is repeated, it will run again. To finish the pending undos and tasks, run a worker "
-                "that uses the previous home database",
-                self._name,
-                ", ".join(repr(str(each.name)) for each in others),
-            )
-
     def choose_resource(self) -> ResourceConfig:
         """Return the home's resource, without writing to any database. Raises ConfigError or Unavailable."""
         self.check_resources()
@@ -176,7 +165,7 @@ class Home:
             return next(each for each in self.resources if self._name in (None, each.name))
         found, errors = find_homes(self.resources)
         if len(found) > 1:
-            if len(own := found.keys() & self._own) == 1 and errors.keys().isdisjoint(self._own):
+            if len(own := found.keys() & self.own_resources) == 1 and errors.keys().isdisjoint(self.own_resources):
                 return own.pop()
             raise ConfigError(
                 f"several resources have tables for keys, steps and tasks: {', '.join(each.name for each in found)}. "
@@ -186,6 +175,24 @@ class Home:
             error = next(iter(errors.values()))
             raise type(error)(f"cannot determine which resource is the home; to choose one, pass home=NAME. {error}")
         return next(iter(found), self.resources[0])
+
+
+def check_new_home(home: ResourceConfig, resources: Iterable[ResourceConfig]) -> None:
+    """Raise ConfigError or Unavailable unless ``home``, which lacks the tables, is the first home in ``resources``."""
+    found, errors = find_homes([each for each in resources if each.name != home.name])
+    command = f"raftcoord resource init {home.name} --home"
+    for other in found:
+        raise ConfigError(
+            f"the keys, steps and tasks are in {other.name!r}, so a repeated request would run again in the new home "
+            f"database {home.name!r}. Nothing was changed. Keep {other.name!r} as the home, or restore the tables of "
+            f"{home.name!r} if it has lost them. If another application owns those rows, or you no longer need them, "
+            f"run: {command}"
+        )
+    for other, error in errors.items():
+        raise type(error)(
+            f"{home.name!r} cannot become the home database, because {other.name!r} may have the keys, steps and "
+            f"tasks: {error}. If it has none of this application, run: {command}"
+        )
 
 
 def find_homes(

@@ -21,7 +21,7 @@ SECONDS = "SELECT extract(epoch FROM current_setting('{}')::interval)"
 RENAME = "UPDATE raftcoord.marks SET gid = {} WHERE gid LIKE 'is.%'"
 SWAPS = {
     "resource": (RENAME.format("gid || '2'"), LocalProtocolError, "database of resource 'bank2'"),
-    "cluster": (RENAME.format(f"'{Owner(OTHER_CLUSTER, 'bank')}'"), ConfigError, "another cluster"),
+    "cluster": (RENAME.format(f"'{Owner(OTHER_CLUSTER, 'bank')}'"), ConfigError, "another ledger"),
     "no table": ("DROP TABLE raftcoord.marks", ConfigError, "no marker table"),
     "no schema": ("DROP SCHEMA raftcoord CASCADE", ConfigError, "no marker table"),
 }
