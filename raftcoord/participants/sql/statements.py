@@ -8,6 +8,7 @@ from raftcoord import limits
 from raftcoord.databases.instance_lock import InstanceLock
 from raftcoord.databases.protocols import Result, SqlError, Statement
 from raftcoord.databases.session import DriverSession, execute, execute_statement
+from raftcoord.errors import ConfigError
 
 _LOCK_WAIT_MS: Final = 250
 """The database lock timeout, in milliseconds.
@@ -87,20 +88,25 @@ def write_schema(session: DriverSession, sql: str) -> None:
             if execute(session, _OWN_LOCK_WAIT, reads=True).rows:
                 settings = []
         # The usual commit settings are a query, and SET TRANSACTION cannot follow a query.
-        if execute(session, "SHOW synchronous_commit", reads=True).rows[0][0] in ("off", "local"):
-            settings.append("SET LOCAL synchronous_commit = on")
-    _execute_with(session, settings, sql)
+        ((level,),) = execute(session, "SHOW synchronous_commit", reads=True).rows
+        # Setting it in any case makes the statement part of a transaction block.
+        settings.append(f"SET LOCAL synchronous_commit = {'on' if level in ('off', 'local') else level}")
+    try:
+        _execute_with(session, settings, sql)
+    except SqlError as error:
+        if error.code not in _NOT_IN_TRANSACTION:
+            raise
+        raise ConfigError(
+            f"a participant's schema runs in transactions, so that a failure leaves nothing behind, but {error}. Move "
+            "that statement to a migration, or remove CONCURRENTLY"
+        ) from None
 
 
 def _execute_with(session: DriverSession, settings: list[str], *statements: str) -> None:
     if settings:
-        try:
-            execute(session, "; ".join([*settings, *statements]))  # one implicit transaction
-            return
-        except SqlError as error:
-            if error.code not in _NOT_IN_TRANSACTION:
-                raise
-    execute(session, *statements)
+        execute(session, "; ".join([*settings, *statements]))  # one implicit transaction
+    else:
+        execute(session, *statements)
 
 
 def read(session: DriverSession, sql: str, params: tuple[Any, ...] | dict[str, Any] = ()) -> Result:

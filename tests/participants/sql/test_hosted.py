@@ -8,7 +8,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from raftcoord.errors import StorageError
+from raftcoord.errors import ConfigError, StorageError
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
@@ -86,9 +86,20 @@ def test_second_roles_keep_access_or_get_advice(bank: PostgreSqlBank) -> None:
             seats.commit(txid)
 
 
+@pytest.mark.parametrize("setting", ["RESET lock_timeout", "SET lock_timeout = 0"])
+def test_schema_that_cannot_run_in_a_transaction_is_refused(bank: PostgreSqlBank, setting: str) -> None:
+    class Indexed(Seats):
+        schema = (setting, "CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS one_guest ON guests (seat)")
+
+    bank.sql("CREATE TABLE guests AS SELECT unnest(ARRAY[1, 1]) AS seat")
+    with pytest.raises(ConfigError, match="migration"):
+        Indexed("seats", bank.url)
+    assert bank.sql("SELECT to_regclass('one_guest')") == [(None,)]
+
+
 def test_settings_do_not_leak_through_pooler(bank: PostgreSqlBank, postgresql: DatabaseServer) -> None:
     class Indexed(Seats):
-        schema = (f"CREATE TABLE seen AS {SETTINGS}", "CREATE INDEX CONCURRENTLY ON seen (wait)")
+        schema = (f"CREATE TABLE seen AS {SETTINGS}", "CREATE INDEX ON seen (wait)")
 
     bank.sql(f"ALTER DATABASE {bank.database} SET synchronous_commit = off")
     with closing(Pooler(postgresql)) as pooler:
