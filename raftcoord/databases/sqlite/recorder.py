@@ -8,13 +8,14 @@ A statement that triggers cannot record is refused with LocalProtocolError befor
 before the branch is prepared. In other respects the wrappers behave like the objects that they wrap.
 """
 
+import inspect
 import re
 import sqlite3
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import islice
-from types import MethodType
-from typing import Any, Final, Self
+from types import BuiltinMethodType, MethodType
+from typing import Any, Final, Self, cast
 
 from raftcoord.databases.protocols import BranchEnded, CannotPrepare, to_text
 from raftcoord.databases.sqlite.counters import Counters, fetch_rows
@@ -125,10 +126,21 @@ class Recorder:
         return RecorderCursor(self, self._require_open().cursor())
 
     def execute(self, sql: str, parameters: Any = ()) -> RecorderCursor:
+        self._reject_override("execute")
         return self.cursor().execute(sql, parameters)
 
     def executemany(self, sql: str, parameters: Iterable[Any]) -> RecorderCursor:
+        self._reject_override("executemany")
         return self.cursor().executemany(sql, parameters)
+
+    def _reject_override(self, name: str) -> None:
+        """Refuse a subclass's method. It cannot run, because its ``super()`` would bypass the recorder."""
+        connection = inspect.unwrap(cast("Any", self._connection))  # OpenTelemetry's ``connect`` returns a proxy
+        if not isinstance(getattr(connection, name), BuiltinMethodType):
+            raise _unsupported_error(
+                f"the overridden method {type(connection).__name__}.{name}()",
+                f"give it another name and let it call self.{name}(), or skip it with cursor().{name}()",
+            )
 
     def blobopen(self, *args: Any, readonly: bool = False, **kwargs: Any) -> sqlite3.Blob:
         """Open a blob for reading. Writing is refused, because it runs no triggers."""
