@@ -306,6 +306,11 @@ class AccountsFile:
                 raise WriteRefused(_write_refused_message(self.path, error)) from None
             raise StorageError(_write_failed_message(self.path, error)) from None
 
+    def checkpoint(self) -> None:
+        """Copy the commits from the -wal file into the main file, unless a reader or an error prevents that."""
+        with forks.using(self), contextlib.suppress(sqlite3.Error):
+            self._db.execute("PRAGMA wal_checkpoint").fetchall()
+
     def _execute_changes(self, changes: Changes) -> None:
         many = self._db.executemany
         if changes.meta:
