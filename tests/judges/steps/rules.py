@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
 
 def is_ordered(step: str, other: str) -> bool:
-    """Whether calls of these steps keep their order even while an undo fails."""
-    return step == other or "strict" in (step, other)
+    """Whether the undos of these steps keep their order even while one fails."""
+    return "strict" in (step, other)
 
 
 class Audit:

@@ -214,9 +214,9 @@ def test_operator_retry_skips_lookup_backoff(shop: Shop, provider: Provider) -> 
     assert shop.steps()[0].settled_ms < shop.store.now_ms() + 2 * HOUR_S * 1000
 
 
-def crash_after_two_charges(shop: Shop, first: Any = charge_with_lookup) -> None:
+def crash_after_two_charges(shop: Shop) -> None:
     with pytest.raises(Crash):
-        shop.client.run(lambda tx: (tx.step(first, "visa", 1), tx.step(charge, "visa", 2), throw(Crash)), timeout=60)
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), throw(Crash)), timeout=60)
 
 
 @SQLITE
@@ -230,16 +230,13 @@ def test_refund_does_not_wait_for_retry_of_later_undo(shop: Shop, provider: Prov
 
 
 @SQLITE
-def test_undos_of_one_step_keep_their_order(shop: Shop, provider: Provider) -> None:
-    crash_after_two_charges(shop, first=charge)
-    fail_once(provider.hooks, "refund", OSError("503"))
-    shop.pass_time(HOUR_S)
-    shop.store.steps.update("number = 2", due_ms=shop.store.now_ms() + HOUR_S * 1000)
-    shop.pass_time(600)
-    assert provider.paid == [1, 2]
-    assert "waits for the undo of step test-charge" in str(shop.steps()[0].last_error)
-    shop.pass_time(HOUR_S)
-    assert provider.refunded == ["charge-2", "charge-1"]
+def test_first_card_is_refunded_while_the_second_call_keeps_failing(shop: Shop, provider: Provider) -> None:
+    provider.hooks["charge"] = lambda: len(provider.calls) == 1 or throw(OSError("the library's own error"))
+    with pytest.raises(OSError, match="own error"):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "amex", 2)), timeout=60)
+    for _ in range(2):
+        shop.pass_time(2)
+    assert (provider.refunded, shop.problems()) == (["charge-1"], [("test-charge", "undoing")])
 
 
 @SQLITE
