@@ -4,7 +4,6 @@ A note is a row in rc_attempts. It is committed outside of the transaction, so i
 key, and a hash instead of a txid, so no release lists it as a failed attempt. Workers delete it when it is due.
 """
 
-import logging
 from collections.abc import Callable
 from enum import StrEnum
 from hashlib import sha256
@@ -13,19 +12,22 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal.concurrency.user_code import start_in_thread
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.logs.log_once import warn_once
-from raftcoord.errors import ConfigError
+from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps.home.states import RequestId
 from raftcoord.steps.home.store import Store
-
-_log: Final = logging.getLogger("raftcoord.steps")
 
 POOLER_WAIT_S: Final = 1.0
 """How long a call waits for one of a pooler's connections (s)."""
 _FULL_POOLER_WAIT_S: Final = 0.03
 _FULL_POOLER_S: Final = 10.0
 """How long the shorter wait applies after a wait has timed out (s)."""
-_RISK: Final = "a participant may decline a keyed request because of that request's own reservation"
+
+
+class NotesUnavailable(Unavailable):
+    """A privilege is missing, or the pooler is full. A call can proceed without notes, but a refusal is not final."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"the participant's refusal may be due to another attempt of this key, because {why}")
 
 
 class CallState(StrEnum):
@@ -59,9 +61,9 @@ class CallNote(NamedTuple):
 class CallNotes:
     """The notes of one key in one cluster. Another cluster could not tell the outcome of their transactions.
 
-    The methods block, and raise Unavailable. Each returns all notes of the key, or an empty list if a privilege is
-    missing or the pooler is full. ``has_connection`` returns whether the transaction has enlisted a
-    connection. If it has not, a wait for a pooler ends after ``wait_max_s``, unless it is extended.
+    The methods block, and raise Unavailable. Each returns all notes of the key. ``has_connection`` returns whether the
+    transaction has enlisted a connection. If it has not, a wait for a pooler ends after ``wait_max_s``, unless it is
+    extended.
     """
 
     def __init__(
@@ -108,8 +110,7 @@ class CallNotes:
                     write()
                     return [CallNote.parse(text) for text in store.read_call_notes(self._group)]
             except ConfigError as error:
-                warn_once(_log, f"{_RISK}: {error}")
-                return []
+                raise NotesUnavailable(f"the attempts cannot be recorded: {error}") from None
 
         if not store.is_pooled:
             return write_and_read()
@@ -126,8 +127,8 @@ class CallNotes:
         except TimeoutError:
             if has_connection and not was_full:  # on a slow link, the shorter wait would otherwise renew itself
                 store.pooler_full_at = monotonic()
-            warn_once(_log, f"{_RISK}, because the pooler had no free connection; give raftcoord a direct URL")
-            return []
+            why = "the pooler had no free connection to record the attempts; retry, and give raftcoord a direct URL"
+            raise NotesUnavailable(why) from None
         return notes
 
 

@@ -238,7 +238,10 @@ def test_unenlisted_connections_can_fill_a_pooler(run_pooled: Any, pooled_url: s
             fill_pooler(stack, pooled_url)
             return book(tx, seats)
 
-    assert [run_pooled(work, key=key, timeout=10) for key in "ab"] == ["booked", "waiting list"]
+    assert run_pooled(work, key="a", timeout=10) == "booked"
+    with pytest.raises(Unavailable, match="the pooler had no free connection"):  # a duplicate may have the seat
+        run_pooled(work, key="b", timeout=10)
+    assert run_pooled(lambda tx: book(tx, seats), key="b") == "waiting list"
 
 
 @pytest.mark.slow("it starts PgBouncer")
@@ -368,9 +371,7 @@ def test_calls_can_fill_a_pooler(run_pooled: Any, pooled_url: str, seats: Seats)
 
 
 @POSTGRESQL
-def test_role_without_rights_on_the_attempts_can_call(
-    shop: Shop, seats: Seats, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_role_without_rights_on_the_attempts_gets_no_final_refusal(shop: Shop, seats: Seats) -> None:
     role = seats.hall.replace("-", "_")
     shop.client.run(lambda tx: book(tx, seats, "first"), key="first", operation="order", timeout=TIMEOUT_S)
     with psycopg.connect(shop.orders.url) as admin:
@@ -379,14 +380,14 @@ def test_role_without_rights_on_the_attempts_can_call(
         admin.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA raftcoord TO {role}")
         admin.execute(f"REVOKE ALL ON raftcoord.rc_attempts FROM {role}")
     client = shop.new_client(resources={"orders": f"postgresql://{role}@{shop.orders.url.partition('@')[2]}"})
-    results = [client.run(lambda tx: book(tx, seats), key=key, operation="order", timeout=TIMEOUT_S) for key in "ab"]
-    assert results == ["booked", "waiting list"]
+    run = partial(client.run, lambda tx: book(tx, seats), operation="order", attempts=1, timeout=TIMEOUT_S)
+    assert run(key="a") == "booked"
+    with pytest.raises(Unavailable, match="GRANT") as raised:
+        run(key="b")
 
-    warning = next(each for each in caplog.messages if "GRANT" in each)
     with psycopg.connect(shop.orders.url) as admin:
-        admin.execute(warning.partition("run: ")[2])
-    client.run(lambda tx: book(tx, seats, "ballet"), key="c", operation="order", timeout=TIMEOUT_S)
-    assert len(shop.store.select_attempts(request_key="")) == 2  # the notes of "first" and "c"
+        admin.execute(str(raised.value).partition("run: ")[2])
+    assert run(key="b") == "waiting list"
 
 
 def _through_client(shop: Shop, hall: str, **options: Any) -> None:
