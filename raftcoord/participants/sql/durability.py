@@ -11,7 +11,8 @@ from typing import Final
 from weakref import WeakSet
 
 from raftcoord._internal.env import monotonic
-from raftcoord.databases.durability import OPTION, describe_risk
+from raftcoord.databases.durability import describe_risk
+from raftcoord.databases.own_options import CHECK_DURABILITY
 from raftcoord.databases.protocols import SqlError
 from raftcoord.databases.server_checks import ServerChecks
 from raftcoord.databases.session import DriverSession
@@ -21,7 +22,7 @@ _log: Final = logging.getLogger("raftcoord.participants")
 INTERVAL_S = 1.0
 """The time for which the result of a check is used (s)."""
 
-HOW_TO_ACCEPT: Final = f"set {OPTION} = False in the participant's class"
+HOW_TO_ACCEPT: Final = f"set {CHECK_DURABILITY} = False in the participant's class"
 
 
 class DurabilityCheck:

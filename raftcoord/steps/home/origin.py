@@ -12,7 +12,7 @@ be moved.
 
 Without RAFTCOORD_COPY, these copies look like a failover, so their jobs run: a disk snapshot, a base backup, a
 point-in-time recovery, a binary COPY, a subscription with ``binary = true``, and SQLite files that replace the original
-or are on another machine.
+or are on another machine. jobs/restores.py holds the undos that were due before such a server started.
 """
 
 import os

@@ -22,13 +22,14 @@ from raftcoord.steps.jobs import restores
 from raftcoord.steps.jobs.runner import StepWorker
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, PostgreSqlBank, new_database
-from tests.databases.connections import SYNC
-from tests.steps.provider import Provider, charge, confirm
+from tests.databases.connections import ON_MYSQL, SYNC
+from tests.steps.provider import Provider, charge, confirm, throw
 from tests.steps.shop import EACH, POSTGRESQL, SQLITE, Cli, Crash, Shop, buy, make_old_tables
 from tests.support.paths import program_environment
 from tests.support.standby import primary_and_standby
 from tests.support.until import until
 
+SERVERS = pytest.mark.parametrize("driver", ["psycopg", "pymysql", f"pymysql{ON_MYSQL}"], indirect=True)
 HELD = [(charge.name, "held"), (confirm.name, "held")]
 
 
@@ -201,6 +202,32 @@ def test_restart_and_failover_do_not_hold_jobs(config: Config, other: Bank, prov
         shop.client = shop.new_client()
         buy(shop, key="retried")
         assert (effects(shop, provider), shop.problems(), provider.paid) == ((2, 3), [], [500] * 3)
+
+
+def crash_before_server_start(shop: Shop) -> None:
+    """Leave two open steps whose undos were due before the server started, as in an old base backup."""
+    with pytest.raises(Crash):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), throw(Crash)), timeout=60)
+    before_ms = shop.store.read_start_ms() - 2000
+    assert 0 < shop.store.now_ms() - before_ms < 24 * 3_600_000
+    shop.store.steps.update("1 = 1", at_ms=before_ms, due_ms=before_ms)
+
+
+@SERVERS
+def test_undo_that_was_due_before_the_server_started_waits_for_the_operator(shop: Shop, provider: Provider) -> None:
+    crash_before_server_start(shop)
+    assert effects(shop, provider) == (0, 0)
+    assert shop.problems() == [(charge.name, "held")] * 2
+    assert operate(shop) == 2
+    assert effects(shop, provider) == (2, 0)
+
+
+@SERVERS
+def test_undo_runs_on_a_server_that_sleeps(shop: Shop, provider: Provider) -> None:
+    crash_before_server_start(shop)
+    url = f"{shop.orders.url}{'&' if '?' in shop.orders.url else '?'}server_sleeps=true"
+    shop.client = shop.new_client(resources=shop.resources | {"orders": url})
+    assert effects(shop, provider) == (2, 0)
 
 
 @EACH
