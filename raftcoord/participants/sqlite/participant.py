@@ -263,6 +263,7 @@ class SqliteParticipant(SeveralClusters):
         """Return the txids of all prepared branches."""
         if self._suffix in self._sweeps:
             self._sweeps[self._suffix] += 1
+        self._file.checkpoint()
         return self._list_for_operator()
 
     def _list_for_operator(self) -> Collection[TxId]:

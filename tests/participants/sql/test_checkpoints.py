@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from raftcoord import testing
 from raftcoord.participants import database
 from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import TxId
 from tests.participants.sqlalchemy.stacks import STACKS
 from tests.support.until import until
@@ -57,3 +58,10 @@ def test_sweep_checkpoints_the_applications_commits(tmp_path: Path) -> None:
             application.execute("INSERT INTO sales VALUES (2)")
         sales.prepared()
         assert read_copy(file) == [(2,)]
+
+
+def test_sweep_checkpoints_the_accounts(tmp_path: Path) -> None:
+    with closing(SqliteParticipant(file := tmp_path / "bank.db")) as bank:
+        bank.open_accounts({"alice": 5})
+        bank.prepared()
+        assert read_copy(file, "accounts") == [("alice", 5)]
