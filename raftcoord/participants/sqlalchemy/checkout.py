@@ -12,15 +12,11 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 from sqlalchemy.sql.expression import ReleaseSavepointClause
 
+from raftcoord.databases.application_writes import COUNT_WRITES
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.sql.read_only import run_on_driver
 
-COUNT_WRITES: Final = (
-    "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select', 'Com_replace', "
-    "'Com_replace_select', 'Com_update', 'Com_update_multi', 'Com_delete', 'Com_delete_multi', 'Com_load')"
-)
-"""MariaDB's and MySQL's counters of the session's writes."""
 _WRITE_QUERIES: Final = {
     # A savepoint gets a transaction id when it first writes or locks a row, and its rollback releases that id.
     "postgresql": "SELECT count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'",

@@ -15,9 +15,10 @@ from sqlalchemy.pool import PoolProxiedConnection
 from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepointClause, SavepointClause
 
 from raftcoord.databases import drivers
+from raftcoord.databases.application_writes import COUNT_WRITES
 from raftcoord.databases.session import NO_BRANCH
 from raftcoord.participants.sql.read_only import READ_ONLY_CODES, Call, find_call, find_codes, run_on_driver, track_call
-from raftcoord.participants.sqlalchemy.checkout import COUNT_WRITES, Checkout
+from raftcoord.participants.sqlalchemy.checkout import Checkout
 
 _WHY: Final = (
     "a participant's function has tried to write, or to lock a row, through another session or connection of its "
