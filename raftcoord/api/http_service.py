@@ -32,6 +32,7 @@ from raftcoord._internal.parsing.urls import Url, lower_host, parse_host
 from raftcoord._internal.releases import RELEASE
 from raftcoord.config import Address
 from raftcoord.core.participant import ParticipantFailed
+from raftcoord.databases.error_descriptions import ErrorText, describe_error, quote_error
 from raftcoord.errors import ConfigError
 from raftcoord.rpc.sockets import is_ready
 
@@ -232,24 +233,14 @@ class Service:
         self._local.has_sent = False
         try:
             answer = self._exchange(method, path, body, headers, time.monotonic() + timeout_s, reconnect)
-        except TimeoutError:
-            why = f"{what} timed out after {timeout_s:.3g} s; check why the service is slow"
-            raise self._record_failure(ServiceLate, why) from None
-        except ssl.SSLCertVerificationError as error:
-            why = f"{what} failed: {error.verify_message}; renew the service's certificate"
-            raise self._record_failure(ServiceFailed, why) from None
         except (OSError, http.client.HTTPException) as error:
-            why = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
-            why = f"{what} failed ({sanitize(why, _QUOTE_LENGTH_MAX)}): start the service, or correct its URL"
-            raise self._record_failure(ServiceFailed, why) from None
-        self.trouble = ""
-        return answer
-
-    def _record_failure(self, kind: type[ServiceFailed], why: str) -> ServiceFailed:
-        self.trouble = why
-        error = kind(why)
-        error.was_sent = self._local.has_sent
-        return error
+            failure = _convert_error(error, what, timeout_s)
+        else:
+            self.trouble = ""
+            return answer
+        failure.was_sent = self._local.has_sent
+        self.trouble = quote_error(failure)
+        raise failure
 
     def close(self) -> None:
         """Shut down all connections, so that calls in progress and later calls fail."""
@@ -438,6 +429,18 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
         raise ConfigError(f"the URL must not contain a user name, '?' or '#'; {_URL_FORMAT_HINT}")
     path = f"{read.path or '/'}?{read.query}" if read.query else read.path
     return Address(lower_host(host), port or {"http": 80, "https": 443}[scheme]), scheme == "https", path
+
+
+def _convert_error(error: Exception, what: str, timeout_s: float) -> ServiceFailed:
+    if isinstance(error, TimeoutError):
+        return ServiceLate(f"{what} timed out after {timeout_s:.3g} s; check why the service is slow")
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return ServiceFailed(f"{what} failed: {error.verify_message}; renew the service's certificate")
+    reason = error.strerror if isinstance(error, OSError) else None
+    why = reason or ErrorText(sanitize(repr(error), _QUOTE_LENGTH_MAX), describe_error(error))
+    failure = ServiceFailed(f"{what} failed ({why}): start the service, or correct its URL")
+    failure.quoted = "" if reason else why
+    return failure
 
 
 def _status_error(

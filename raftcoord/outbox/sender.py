@@ -15,6 +15,7 @@ from queue import SimpleQueue
 from typing import Final, NamedTuple
 
 from raftcoord._internal.backoff import backoff
+from raftcoord.databases.error_descriptions import quote_error
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.interface import CheckedAdapter, NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
@@ -143,7 +144,7 @@ class Sender:
         for stack, message, error in zip(stacks, messages, self._call_adapter(messages), strict=True):
             row = RowId(message.number, message.id)
             if error is not None:
-                why, is_busy = str(error) or "no reason was given", isinstance(error, TargetBusy)
+                why, is_busy = quote_error(error), isinstance(error, TargetBusy)
                 failed.append(Failure(message.key, row, why, _retry_delay_s(error), is_busy))
                 error.__traceback__ = None  # its frames would keep the messages until the next garbage collection
                 continue

@@ -13,6 +13,7 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord.api import operations
 from raftcoord.api.answers import FinishedSpan
+from raftcoord.databases.error_descriptions import quote_error
 from raftcoord.databases.owners import Owner, claim
 from raftcoord.databases.protocols import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.session import DriverSession
@@ -87,18 +88,18 @@ class ResourceConnection:
         try:
             return work()
         except LoginRefused as error:
-            self._disconnect(FailureKind.LOGIN, str(error))
+            self._disconnect(FailureKind.LOGIN, quote_error(error))
         except CommitsStalled as error:
-            self._disconnect(FailureKind.STANDBY, str(error))
+            self._disconnect(FailureKind.STANDBY, quote_error(error))
         except ConnectionLost as error:
             self._stalled.record_lost_connection()
-            self._disconnect(FailureKind.UNREACHABLE, str(error))
+            self._disconnect(FailureKind.UNREACHABLE, quote_error(error))
         except SqlError as error:
-            self._disconnect(FailureKind.REFUSES, self._database.format_error(error))
+            self._disconnect(FailureKind.REFUSES, quote_error(error, self._database.format_error(error)))
         except ConfigError as error:
-            self._disconnect(FailureKind.SETUP, str(error))
+            self._disconnect(FailureKind.SETUP, quote_error(error))
         except RaftcoordError as error:
-            self._status.record_failure(FailureKind.NODES, str(error))
+            self._status.record_failure(FailureKind.NODES, quote_error(error))
         except Exception:
             shown = self._settings.config.scrub(traceback.format_exc())
             log.error("%s: a bug in raftcoord or in the driver; reconnecting\n%s", self._settings.label, shown)

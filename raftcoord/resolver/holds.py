@@ -16,6 +16,7 @@ import logging
 import math
 from typing import Final
 
+from raftcoord.databases.error_descriptions import quote_error
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.protocols import HoldingSessions, SqlError
 from raftcoord.limits import ResolverBounds
@@ -144,9 +145,8 @@ class BranchHolders:
         try:
             self._session.run(self._session.dialect.kill_holder(gid, hold.session, is_locked=hold.is_locked))
         except SqlError as error:
-            return _HELD_MESSAGE.format(
-                hold.session, f"the resolver may not end it: {self._session.database.format_error(error)}"
-            )
+            why = f"the resolver may not end it: {self._session.database.format_error(error)}"
+            return quote_error(error, _HELD_MESSAGE.format(hold.session, why))
         log.warning(
             "%s: ended connection %d, which still held the decided branch %s", self._context.name, hold.session, gid
         )

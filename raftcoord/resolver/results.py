@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+from raftcoord.databases.error_descriptions import quote_error
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.protocols import ConnectionLost, SqlError
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
@@ -153,7 +154,7 @@ class SweepRecorder:
         try:
             yield
         except SqlError as error:
-            self.record_failed_attempt(gid, branch, self._session.database.format_error(error))
+            self.record_failed_attempt(gid, branch, quote_error(error, self._session.database.format_error(error)))
         except (
             ConnectionLost,
             Unavailable,
@@ -162,7 +163,7 @@ class SweepRecorder:
         ):  # database and node failures affect every branch
             raise
         except RaftcoordError as error:  # for example, a txid that lies in the future
-            self.record_failed_attempt(gid, branch, str(error))
+            self.record_failed_attempt(gid, branch, quote_error(error))
 
     def record_failed_attempt(self, gid: Gid, branch: TrackedBranch, why: str) -> None:
         """Count a failed attempt, report the branch as unresolved with the reason ``why``, and schedule a retry."""

@@ -10,6 +10,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord.api.messages.handoff import BranchOutcome
 from raftcoord.api.reports.problems import STOPPING_MS, ReportRequest
+from raftcoord.databases.error_descriptions import ErrorText, describe_error
 from raftcoord.errors import RaftcoordError
 from raftcoord.resolver.context import ResolverSettings
 from raftcoord.resolver.namesakes import NameConflictDetector
@@ -68,12 +69,13 @@ class ResourceStatus:
     def report(self, reporter: str) -> ReportRequest | None:
         """Return a status report with the id ``reporter``, or None before the first sweep has ended."""
         settings = self._settings
-        trouble, latest = self._trouble, self._latest
+        trouble, latest = describe_error(self._trouble), self._latest
         if latest is None and not trouble:
             return None
         latest = latest or SweepReport()
         trouble_ms = int((settings.now() - self._trouble_since) * 1000) if trouble else STOPPING_MS * self._is_stopping
-        left = settings.config.scrub("; ".join(filter(None, (self._namesakes.conflict, *by_reason(latest.left)))))
+        lines = by_reason(each._replace(why=describe_error(each.why)) for each in latest.left)
+        left = settings.config.scrub("; ".join(filter(None, (self._namesakes.conflict, *lines))))
         trouble, left = (text[: limits.REASON_LENGTH_MAX] for text in (trouble, left))
         prepared = len(latest.prepared) + latest.stranded
         return ReportRequest(settings.name, reporter, trouble, trouble_ms, prepared, int(latest.oldest_s * 1000), left)
@@ -112,7 +114,8 @@ class ResourceStatus:
         self.tally.record_failure(kind.name.lower())
         if not self._trouble:
             self._trouble_since = self._settings.now()
-        self._trouble = self._settings.config.scrub(f"{kind.value}: {why}")
+        scrub = self._settings.config.scrub
+        self._trouble = ErrorText(scrub(f"{kind.value}: {why}"), scrub(f"{kind.value}: {describe_error(why)}"))
         if kind != self._trouble_kind:
             log.warning("%s (%s): %s; trying again", self._settings.label, self._settings.where, self._trouble)
         self._trouble_kind = kind

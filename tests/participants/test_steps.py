@@ -272,7 +272,7 @@ def test_failed_undo_is_retried_and_applied_once(tmp_path: Path) -> None:
     url, txid = seat_participant.url_in(tmp_path), TxId.new()
     step = Stubborn("orders", url)
     step.prepare(txid, {"name": "a", "amount": 1})
-    assert "out of paper" in str(step.run([Abort(txid)])[0][1])
+    assert "OSError" in str(step.run([Abort(txid)])[0][1])
     refused = step.run([Abort(txid)])[0][1]
     assert isinstance(refused, ParticipantFailed)
     assert "undo() raised VoteNo" in str(refused)

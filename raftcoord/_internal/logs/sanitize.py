@@ -88,8 +88,8 @@ def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
 def scrub_error(error: object) -> str:
     """Return the text of ``error`` without the parts of an HTTP request that may be secret.
 
-    Call this before an unexpected exception's text is stored or sent to another process. Each URL is reduced to its
-    scheme, host and port. The paths and header values that HTTP libraries quote are replaced with ``***``.
+    Each URL is reduced to its scheme, host and port. The paths and header values that HTTP libraries quote are replaced
+    with ``***``. A text for the nodes needs ``describe_error`` first.
     """
     text = _REQUEST_PART.sub(r"\1***", str(error))
     text = _REQUEST_PATH.sub("***", text)

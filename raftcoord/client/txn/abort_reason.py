@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.databases.error_descriptions import find_server_error
+from raftcoord.databases.error_descriptions import describe_error, quote_error
 from raftcoord.databases.failures import transient_cause
 from raftcoord.errors import (
     AbortCause,
@@ -41,28 +41,22 @@ def make_abort_reason(error: BaseException | None) -> AbortReason:
     return found._replace(reason=text or _DEFAULT_REASON)
 
 
-def _remove_server_values(error: Aborted) -> str:
-    """Return the reason without the values that a database has quoted, as in a deferred trigger's message."""
-    found = find_server_error(error)
-    return error.reason.replace(found.message, found.description) if found and found.message else error.reason
-
-
 def _classify_error(error: BaseException | None) -> AbortReason:
     match error:
         case None:
             return AbortReason(_DEFAULT_REASON, AbortCause.OTHER)
         case Aborted():
-            return AbortReason(_remove_server_values(error), error.cause, error.branch, error.code)
+            return AbortReason(quote_error(error, error.reason).description, error.cause, error.branch, error.code)
         case Declined() | ParticipantUnavailable():
-            return AbortReason(str(error), error.cause, error.participant, error.code)
+            return AbortReason(describe_error(error), error.cause, error.participant, error.code)
         case Refused():
             code = error.code if is_code(error.code) else Refused.code
             return AbortReason(str(error) or "refused", AbortCause.REFUSED, None, code)
         case Deadlock():
-            return AbortReason(str(error), AbortCause.DEADLOCK)
+            return AbortReason(describe_error(error), AbortCause.DEADLOCK)
         case NotLocked() | LockLost():
-            return AbortReason(str(error), AbortCause.LOCKED)
+            return AbortReason(describe_error(error), AbortCause.LOCKED)
         case Unavailable() | Overloaded():
-            return AbortReason(str(error), AbortCause.UNAVAILABLE)
+            return AbortReason(describe_error(error), AbortCause.UNAVAILABLE)
     # Record only the class name. The message may contain customer data, and any observer can read the ledger.
     return AbortReason(f"{_DEFAULT_REASON}: {type(error).__name__}", transient_cause(error) or AbortCause.OTHER)

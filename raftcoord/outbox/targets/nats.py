@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from raftcoord._internal.versions import require_minimum
+from raftcoord.databases.error_descriptions import mark_quoted
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
@@ -120,7 +121,8 @@ class NatsSubject(common.AsyncAdapter):
                 **self._credentials,
             )
         except self._nats.errors.NoServersError:
-            raise NotDelivered(f"there is no connection to NATS: {self._last_error}") from None
+            why = self._last_error
+            raise mark_quoted(NotDelivered(f"there is no connection to NATS: {why}"), why) from None
         # The client's publish_async never completes a message that the stream refuses.
         inbox = client.new_inbox()
         await client.subscribe(f"{inbox}.*", cb=self._on_response)
@@ -235,7 +237,7 @@ def _parse_ack(response: Any, subject: str) -> NotDelivered | None:
         content = None
     match content:
         case {"error": {"description": why}} | {"error": why}:
-            return NotDelivered(f"NATS did not accept the message: {why}")
+            return mark_quoted(NotDelivered(f"NATS did not accept the message: {why}"), str(why))
         case {"stream": _, "seq": 0}:  # NATS 2.10 reports the retry of a refused or pending message as a duplicate
             return NotDelivered(
                 "NATS has recorded the message's id, but has not stored the message. Delivery resumes after the "

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 
+from raftcoord.databases.error_descriptions import mark_quoted
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import NotDelivered
 from raftcoord.outbox.messages import OutboxMessage
@@ -98,7 +99,8 @@ class RabbitMqExchange(common.AsyncAdapter):
                 return await self._pika.connect(self._url.for_host(host), timeout=timeout_s)
             except Exception as error:  # the client's exceptions have no common base class
                 errors.append(f"{host}: {common.format_error(error)}")
-        raise NotDelivered(f"there is no connection to RabbitMQ: {'; '.join(sorted(errors))}")
+        why = "; ".join(sorted(errors))
+        raise mark_quoted(NotDelivered(f"there is no connection to RabbitMQ: {why}"), why)
 
     async def _check(self, topic: str) -> None:
         await self._connect()

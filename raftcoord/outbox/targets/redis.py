@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftcoord._internal.redis_durability import SETTING_NAMES, describe_redis_risk
+from raftcoord.databases.error_descriptions import mark_quoted
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
@@ -101,7 +102,8 @@ class RedisStream(common.BrokerAdapter):
                 break
             unsent, first = list(failed), next(iter(failed.values()))
             causes[host] = self._describe_error(first)
-            refusal = NotDelivered(f"Redis did not accept the message: {'; '.join(sorted(set(causes.values())))}")
+            why = "; ".join(sorted(set(causes.values())))
+            refusal = mark_quoted(NotDelivered(f"Redis did not accept the message: {why}"), why)
             for position in unsent:
                 results[position] = refusal
             if cancellations != self._cancellations or not self._fail_over(client, first):

@@ -50,10 +50,10 @@ from raftcoord._internal.concurrency.user_code import call_in_new_loop
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.logs.sanitize import RateLimitedLogger
 from raftcoord.core.participant import FAILING_OUTCOME_ADVICE, ParticipantFailed
-from raftcoord.databases.error_descriptions import describe_error, mark_quoted
+from raftcoord.databases.error_descriptions import describe_error, mark_quoted, quote_error
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.interface.history import StoreHistory
-from raftcoord.participants.interface.outages import StoreUnavailable, describe, is_outage
+from raftcoord.participants.interface.outages import StoreUnavailable, is_outage
 from raftcoord.participants.interface.running_calls import RunningCalls
 from raftcoord.participants.interface.signatures import check_parameters
 from raftcoord.types import Payload, TxId, Vote
@@ -233,8 +233,8 @@ class Participant(abc.ABC):
     def state_trouble(self) -> str:
         """Return the reason why the state is unavailable, such as "the database is down", or "" if it is available.
 
-        The nodes report this reason to operators. ``serve`` calls this method from a different thread after each
-        ``run`` and ``prepared`` call.
+        The nodes show this reason to every observer, so do not quote an exception. ``serve`` calls this method from a
+        different thread after each ``run`` and ``prepared`` call.
         """
         return ""
 
@@ -324,7 +324,8 @@ class Participant(abc.ABC):
 
     def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
         if not isinstance(error, RaftcoordError) and is_outage(error):
-            return mark_quoted(StoreUnavailable(f"{type(self).__name__} failed with {describe(error)}"), str(error))
+            why = quote_error(error)
+            return mark_quoted(StoreUnavailable(f"{type(self).__name__} failed with {why}"), why)
         return failure_of(self, request, error)
 
 
@@ -334,13 +335,13 @@ def failure_of(participant: Participant, request: Request, error: Exception) -> 
         return error
     if isinstance(request, Prepare):
         _log.error("Prepare of transaction %s failed", request.txid, exc_info=error)
-        why = describe_error(error)  # the ledger stores it as the abort's reason
     else:
-        why = f"{type(error).__name__}: {error}"
         # Each format string has its own limit, so a frequent exception does not hide one of another type.
         line = f"{type(request).__name__} of transaction %s failed with {type(error).__name__}. %s"
         participant._failed_outcome_log.error(line, str(request.txid), FAILING_OUTCOME_ADVICE, exc_info=error)
-    return ParticipantFailed(f"{type(participant).__name__} failed with {why}; see the participant's log")
+    return ParticipantFailed(
+        f"{type(participant).__name__} failed with {describe_error(error)}; see the participant's log"
+    )
 
 
 _PARAMETERS: Final = {

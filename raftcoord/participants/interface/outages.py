@@ -6,7 +6,7 @@ from typing import Final
 
 from raftcoord.core.participant import ParticipantFailed
 from raftcoord.databases.protocols import LoginRefused, SqlError
-from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError, Unavailable
+from raftcoord.errors import ConfigError, LocalProtocolError, StorageError, Unavailable
 
 _CONNECTION_ERRORS: Final = frozenset(
     ("ConnectionError", "ConnectionFailure", "ConnectionLost", "OperationalError", "TimeoutError", "gaierror")
@@ -56,11 +56,6 @@ def _is_connection_error(error: BaseException) -> bool:
     if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
         return True
     return any(base.__name__ in _CONNECTION_ERRORS for base in type(error).__mro__)
-
-
-def describe(error: BaseException) -> str:
-    """Return a non-empty description of ``error`` for the log and the cluster's status."""
-    return (isinstance(error, RaftcoordError) and str(error)) or f"{type(error).__name__}: {error}"
 
 
 class DatabaseBusy(StorageError):

@@ -10,12 +10,11 @@ import logging
 from typing import Final
 
 from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_reason
-from raftcoord._internal.logs.sanitize import scrub_error
 from raftcoord.api.payloads import ResultTooLarge
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
-from raftcoord.databases.error_descriptions import describe_error, describe_violation, remove_quoted
-from raftcoord.errors import AbortCause, validate_code
+from raftcoord.databases.error_descriptions import describe_error, describe_violation
+from raftcoord.errors import AbortCause, RaftcoordError, validate_code
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.types import TxId, Vote, VoteKind
 
@@ -55,9 +54,9 @@ def late_vote(detail: str = "") -> Vote:
     return Vote.no(f"{LATE_PREPARE_REASON}; {detail}" if detail else LATE_PREPARE_REASON, cause=AbortCause.NO_ANSWER)
 
 
-def busy_vote(why: str) -> Vote:
-    """Return a retryable no vote for a request that had no effect. ``why`` may quote an exception."""
-    return Vote.no(retryable_reason(scrub_error(why)), cause=AbortCause.UNAVAILABLE)
+def busy_vote(why: Exception | str) -> Vote:
+    """Return a retryable no vote for a request that had no effect."""
+    return Vote.no(retryable_reason(describe_error(why)), cause=AbortCause.UNAVAILABLE)
 
 
 def payload_mismatch_vote(txid: TxId) -> Vote:
@@ -99,8 +98,8 @@ def failure_vote(function: str, participant: str, error: Exception) -> Vote:
     if any(base.__name__ == "IntegrityError" for base in type(error).__mro__):  # DB-API 2.0: a violated constraint
         return violation_vote(error)
     _log.error("%s of participant %s failed, and its changes were undone", function, participant, exc_info=error)
-    if isinstance(error, ParticipantFailed):  # its message already names the function
-        text = remove_quoted(error).partition("\n")[0]
-    else:
-        text = f"{function} failed with {describe_error(error)}"
+    text = describe_error(error).partition("\n")[0]
+    if not isinstance(error, ParticipantFailed):  # its message already names the function
+        kind = f"{type(error).__name__}: " if isinstance(error, RaftcoordError) else ""
+        text = f"{function} failed with {kind}{text}"
     return Vote.no(f"{text}; see the log of participant {participant}", cause=AbortCause.PARTICIPANT_FAILED)

@@ -439,7 +439,7 @@ class ManagedParticipant(SeveralClusters):
         """
         if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
-        return votes.busy_vote(str(error))
+        return votes.busy_vote(error)
 
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
         """Serve requests from the start of the batch. Subclasses can override this to implement group commit."""

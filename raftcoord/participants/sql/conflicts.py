@@ -41,4 +41,6 @@ def _find_conflict(session: DriverSession, errors: list[tuple[Exception, float]]
         return None
     if transient_cause(suspect) is not None:
         return suspect
-    return SqlError("", f"the server has rolled the transaction back: {suspect}")
+    rolled_back = SqlError("", f"the server has rolled the transaction back: {suspect}")
+    rolled_back.__context__ = suspect
+    return rolled_back

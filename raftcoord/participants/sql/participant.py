@@ -5,7 +5,6 @@ import logging
 from functools import cached_property
 from typing import Any, ClassVar, Final
 
-from raftcoord._internal.logs.sanitize import scrub_error
 from raftcoord.core.participant import BranchState
 from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.databases.failures import is_driver_error, transient_cause, unwrap_error
@@ -133,9 +132,8 @@ class SqlParticipant(ManagedParticipant):
         if (cause := next(filter(is_driver_error, error_chain(error)), None)) is None:
             return None
         # The database may have rolled back, as SQLite does after RAISE(ROLLBACK) or on a full disk.
-        text = scrub_error(cause).partition("\n")[0]
         return ParticipantFailed(
-            f"{function} failed with {type(cause).__name__}: {text}. Its whole transaction was ended, by that error or "
+            f"{function} failed with {describe_error(cause)}. Its whole transaction was ended, by that error or "
             "by a commit or rollback in the function"
         )
 

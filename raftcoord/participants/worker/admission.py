@@ -6,6 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from raftcoord._internal.concurrency.user_code import call_in_new_loop
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.interface import WrongCluster
 from raftcoord.participants.interface.outages import RestartNeeded, WrongDatabase
@@ -103,7 +104,7 @@ class Admission:
                 self._nodes.refuse(link, conn, error)
             except Exception as error:  # the link dials again, and the participant's other clusters are still served
                 self._health.report_outage_or_raise(error, has_joined=bool(self._cluster))
-                conn.close(f"the participant cannot use its state now: {error}")
+                conn.close(f"the participant cannot use its state now: {describe_error(error)}")
             else:
                 if link.admit(conn, cluster):
                     on_admitted(link)

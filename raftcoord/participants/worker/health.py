@@ -16,8 +16,9 @@ from raftcoord.api.messages.losses import StoreState
 from raftcoord.api.operations import REPORT
 from raftcoord.api.reports.overdue import OverdueWork, WorkKind
 from raftcoord.api.reports.problems import ReportRequest
+from raftcoord.databases.error_descriptions import describe_error, quote_error
 from raftcoord.errors import ConfigError, Overloaded, StorageError
-from raftcoord.participants.interface.outages import RestartNeeded, StoreUnavailable, describe, is_outage
+from raftcoord.participants.interface.outages import RestartNeeded, StoreUnavailable, is_outage
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.in_doubt import InDoubtBranches
 from raftcoord.participants.worker.instance import Instance
@@ -58,7 +59,7 @@ class StoreHealth:
         return self._outage_since is not None
 
     def record_error(self, error: Exception) -> None:
-        self._store_error = describe(error)
+        self._store_error = quote_error(error)
 
     def record_success(self) -> None:
         self._store_error = ""
@@ -74,7 +75,7 @@ class StoreHealth:
         except Exception as error:
             if not is_outage(error):
                 raise
-            trouble = describe(error)
+            trouble = quote_error(error)
         return trouble or self._store_error
 
     def report_outage_or_raise(self, error: Exception, *, has_joined: bool = True) -> None:
@@ -107,7 +108,7 @@ class StoreHealth:
         if hung := self._list_hung_calls():
             self.report_changes()  # first, so that the nodes move the failed prepares
             # A hung prepare stays here, because its payload could make the next instance hang too.
-            self._requests.fail_prepares(StoreUnavailable(self.describe_trouble()), but=hung)
+            self._requests.fail_prepares(StoreUnavailable(describe_error(self.describe_trouble())), but=hung)
 
     def _list_hung_calls(self) -> list[TxId]:
         """Return nothing for a lone instance, whose requests can only wait."""
@@ -212,7 +213,7 @@ class StoreHealth:
         report = ReportRequest(self._instance.name, 2 * self._instance.id, left=sanitize_error(self._reported_refusal))
         now = loop_time()
         if self._outage_since is not None:
-            why = sanitize_error(self.describe_trouble())
+            why = sanitize_error(describe_error(self.describe_trouble()))
             report = report._replace(trouble=why, trouble_ms=int((now - self._outage_since) * 1000))
         # An instance that hangs cannot sweep, so its list includes the branches that another has finished.
         if not self._list_hung_calls() and (late := self._doubts.overdue_errors(now)):

@@ -6,6 +6,7 @@ or a custom participant has no method that returns a payload. Its instance keeps
 
 import asyncio
 import heapq
+import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
@@ -15,15 +16,17 @@ from typing import Any, Final
 import msgpack
 
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.logs.sanitize import sanitize_error
+from raftcoord._internal.logs.sanitize import sanitize, sanitize_error
 from raftcoord.api.messages.inspection import ANSWER_MS, LIST_METHOD, LISTED_MAX, READ_METHOD, RELEASE_METHOD
 from raftcoord.api.messages.voters import read_txids
 from raftcoord.api.payloads import validate_result
-from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError
+from raftcoord.databases.error_descriptions import describe_error
+from raftcoord.errors import LocalProtocolError, Overloaded
 from raftcoord.participants.interface import Participant, Prepare, Reply
-from raftcoord.participants.interface.outages import describe
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import TxId, Vote
+
+_log: Final = logging.getLogger("raftcoord.participants")
 
 _REMEMBERED_BYTES_MAX: Final = 16 << 20
 """The memory for payloads that the store cannot return. At the limit, the oldest stay, because they may be stuck."""
@@ -113,7 +116,7 @@ class Inspector:
     def _add_trouble(self, result: dict[str, Any]) -> dict[str, Any]:
         """Mark a result that may be outdated. During an outage, ``prepared`` can return the last known txids."""
         if not self._participant._can_return_payloads and (trouble := self._participant.state_trouble()):
-            return result | {"trouble": sanitize_error(trouble)}
+            return result | {"trouble": sanitize_error(describe_error(trouble))}
         return result
 
     def _read_stored(self, txid: TxId) -> bytes | None:
@@ -128,5 +131,5 @@ def _report_errors(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     try:
         return read()
     except Exception as error:
-        why = str(error) if isinstance(error, RaftcoordError) else describe(error)
-        return {"problem": f"it cannot use its store: {sanitize_error(why)}"}
+        _log.warning("an operator's request has failed: %s", sanitize(error))
+        return {"problem": f"it cannot use its store: {sanitize_error(describe_error(error))}"}

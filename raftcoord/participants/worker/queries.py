@@ -25,6 +25,7 @@ from raftcoord.api.operations import (
 )
 from raftcoord.core.outcome_queries import FORGOTTEN_CODE, PROGRAM_CODE
 from raftcoord.core.participant import AWAITS_LATER_STEP, FAILING_OUTCOME_ADVICE, IS_DELIVERED
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.participants.interface import Abort, Commit, Reply
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.health import StoreHealth
@@ -195,7 +196,9 @@ class OutcomeQueries:
 
     def postpone(self, txid: TxId, error: Reply, *, was_queried: bool) -> None:
         """Log and report that the participant could not apply an outcome, and query it again later."""
-        self._doubts.record_failure(txid, str(error), loop_time(), was_attempted=True)
+        assert isinstance(error, Exception)
+        why = sanitize_error(describe_error(error))
+        self._doubts.record_failure(txid, why, loop_time(), was_attempted=True)
         if not self._health.describe_trouble():
             self._log_postponed.warning(
                 "participant %s could not finish transaction %s yet: %s. %s",
@@ -205,13 +208,12 @@ class OutcomeQueries:
                 FAILING_OUTCOME_ADVICE,
             )
         if was_queried:  # otherwise the node gets the error as the reply
-            self._report_postponed(txid, sanitize_error(error))
+            self._report_postponed(txid, why)
             self._pause_after(txid)
         self._doubts.retry(txid, loop_time())
 
     def _report_postponed(self, txid: TxId, why: str) -> None:
         """Report to a node that an outcome could not be applied, so that the cluster's status shows it."""
         if conns := self._nodes.list_connections():
-            reason = why[: limits.REASON_LENGTH_MAX] or "no reason was given"
-            request = PostponedOutcome(txid, self._instance.name, reason)
+            request = PostponedOutcome(txid, self._instance.name, why)
             conns[0].call(POSTPONED.methods[Role.PARTICIPANT], POSTPONED.encode(request), lambda *_: None)

@@ -4,8 +4,9 @@ import logging
 from collections.abc import Sequence
 
 from raftcoord import limits
-from raftcoord._internal.logs.sanitize import sanitize
+from raftcoord._internal.logs.sanitize import RateLimitedLogger, sanitize
 from raftcoord.api.operations import UNDONE, UndoneBranch
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.errors import StorageError
 from raftcoord.participants.interface import Abort, AlreadyCommitted, Commit, NotPrepared, Prepare, Reply, Request
 from raftcoord.participants.interface.outages import DatabaseBusy, NotStarted, StoreUnavailable
@@ -52,6 +53,7 @@ class ReplySender:
         self._votes = votes
         self._health = health
         self._queries = queries
+        self._failure_log = RateLimitedLogger(_log, loop_time)
 
     def send(self, replies: Sequence[tuple[Request, Reply]]) -> None:
         label = self._instance.label
@@ -93,6 +95,8 @@ class ReplySender:
             self._health.record_success()
         elif isinstance(reply, StoreUnavailable | StorageError) and not isinstance(reply, DatabaseBusy):
             self._health.record_error(reply)
+        elif isinstance(request, Prepare) and isinstance(reply, Exception) and describe_error(reply) != str(reply):
+            self._failure_log.warning("transaction %s: %s", str(txid), reply)  # the node receives only a part
         match request, reply:
             case Prepare(), _ if kind in (VoteKind.NO, VoteKind.READ_ONLY):
                 self._requests.forget_client(txid)

@@ -91,6 +91,12 @@ class RequestHistory(NamedTuple):
         return {"resource": self.resource, "scope": self.scope, "committed": self.is_committed, **rows}
 
 
+def summarize_error(last_error: str) -> str:
+    """Return the part of a job's last error that a node may receive. A foreign text always follows a colon."""
+    summary, colon, _ = last_error.partition(": ")
+    return sanitize_error(f"{summary}; see `raftcoord job ls`" if colon else summary)
+
+
 def look_up(store: Store, text: str) -> list[HomeRow]:
     """Return up to ROWS_MAX attempts, steps and tasks of the requests whose txid or key is ``text``.
 
@@ -111,7 +117,15 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
                     HomeRow(RowKind.ATTEMPT, TxId.parse(txid), key, scope, state, at_ms, sanitize_error(reason))
                 )
             for job in history.jobs:
-                details = sanitize_error(job.last_error or ""), job.name, job.id, job.failures, job.changed_ms
+                error = job.last_error or ""
+                is_refusal = job.kind is RowKind.TASK and job.state == JobState.REFUSED  # a step may declare any class
+                details = (
+                    sanitize_error(error) if is_refusal else summarize_error(error),
+                    job.name,
+                    job.id,
+                    job.failures,
+                    job.changed_ms,
+                )
                 rows.append(HomeRow(job.kind, TxId.parse(job.txid), key, scope, job.state, job.at_ms, *details))
     return sorted(rows, key=lambda row: (str(row.txid) != text, -row.txid.ms))[:ROWS_MAX]
 

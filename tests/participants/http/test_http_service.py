@@ -27,6 +27,7 @@ from raftcoord.api.http_service import (
     read_secret,
     sign,
 )
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.errors import AbortCause, ConfigError, Unavailable
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.http.participant import HttpParticipant
@@ -144,15 +145,15 @@ def test_invalid_response_is_not_vote_or_ack(kind: str, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("status", ["200 OK", "422 Unprocessable Content"])
 @pytest.mark.parametrize("body", ['{"input": "x4242"}', "invalid card x4242"])
-def test_response_is_logged_but_is_not_in_the_reason(status: str, body: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_response_is_only_in_the_text_for_the_log(status: str, body: str) -> None:
     with liar(says(status, body)) as url:
         participant = HttpParticipant(Service(url, b""))
         request = Prepare(TxId.new(), {"card": "x4242"}, int(time.time() * 1000) + 30_000)
         reply = run_until_answered(participant, [request])[id(request)]
         participant.close()
     assert isinstance(reply, ServiceFailed)
-    assert "x4242" not in str(reply)
-    assert "x4242" in caplog.text
+    assert "x4242" not in describe_error(reply)
+    assert "x4242" in str(reply)
 
 
 def test_idempotency_keys_differ_between_phases() -> None:

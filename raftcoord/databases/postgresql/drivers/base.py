@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.databases.database import CONNECTION_NAME
+from raftcoord.databases.error_descriptions import mark_quoted
 from raftcoord.databases.failures import transient_cause
 from raftcoord.databases.instance_lock import InstanceLock
 from raftcoord.databases.options import Options
@@ -121,7 +122,8 @@ NULL_CONTEXT: Final = contextlib.nullcontext()
 def translate_error(error: Exception, code: object) -> SqlError | ConnectionLost:
     text = first_line(error)
     if not isinstance(code, str) or not code or code[:2] in _DISCONNECT_CLASSES or code in _DISCONNECT_CODES:
-        return ConnectionLost(f"the connection to PostgreSQL failed: {text or type(error).__name__}")
+        lost = ConnectionLost(f"the connection to PostgreSQL failed: {text or type(error).__name__}")
+        return mark_quoted(lost, text)
     return SqlError(code, text)
 
 
