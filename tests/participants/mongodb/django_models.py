@@ -55,7 +55,7 @@ database: Any = connection.database  # type: ignore[attr-defined]
 with closing(Shop("shop", database)) as shop:
     check_models(shop, database, "django_orders")
 
-    # Django's atomic() has its own session, so its writes are not part of the participant's transaction.
+    # Django's atomic() has its own session, which is refused.
     shop.after_read = atomic()(lambda: Order.objects.create(number=5))
     assert not shop.prepare(TxId.new(), 6)
-    assert database.django_orders.distinct("number") == [1, 3, 5]
+    assert database.django_orders.distinct("number") == [1, 3]
