@@ -1,11 +1,14 @@
-"""Inspects modules without importing them.
+"""Inspects modules, and imports only those that the program has named in a ``lazy import``.
 
 The module names come from database rows, and a row must not be able to trigger code execution.
 """
 
 import re
 import sys
+from contextlib import suppress
+from importlib import import_module
 from importlib.util import find_spec
+from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +30,15 @@ def get_import_name(module: str) -> str:
 def is_loaded(module: str) -> bool:
     """Return whether ``module`` is loaded in this process, either by import or as the main script."""
     return module not in MAIN_MODULE_NAMES and (module in sys.modules or module == get_import_name("__main__"))
+
+
+def import_if_declared(module: str) -> None:
+    """Import ``module`` and its parent packages, as far as each is named in a ``lazy import``."""
+    if module not in sys.modules:
+        for name in accumulate(module.split("."), "{}.{}".format):
+            if name in sys.lazy_modules:
+                with suppress(ImportError):
+                    import_module(name)
 
 
 def find_module_path(module: str) -> Path | None:

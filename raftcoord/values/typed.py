@@ -2,8 +2,8 @@
 
 A snapshot is a plain value, or a list whose first item names the type. An instance is restored from its attributes,
 without ``__init__`` or validators, which could compute other values. Only dataclasses, models, Structs, enums and
-subclasses of built-in types are restored, and only from modules that are already imported: a row cannot make a program
-run other code.
+subclasses of built-in types are restored, and only from modules that the program imports: a row cannot make it run
+other code.
 
 A new tag must have the form ``[tag, one item]``. A reader that lacks the tag, as after a rollback, raises an error for
 that form, but returns any other unknown list as if it were the value.
@@ -21,6 +21,7 @@ from enum import Enum, Flag, auto
 from functools import partial, reduce
 from itertools import islice
 from operator import or_
+from types import LazyImportType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -486,8 +487,6 @@ class Restorer:
         self._is_discarded = is_discarded
         self._near = near
         self._moved: dict[str, type | None] = {}
-        self.has_validated_values = False
-        """Whether a restored object may contain a value from the revalidated payload, instead of the snapshot."""
         self._found: dict[str, type] = {}
 
     def restore(self, snapshot: Payload, fallback: _Fallback | None) -> Any:
@@ -495,7 +494,6 @@ class Restorer:
             return snapshot
         match snapshot:
             case ["unstored"] if fallback:
-                self.has_validated_values = True
                 return fallback()
             case ["instance", name, *state]:
                 return self.restore_instance(self._resolve_class(name, fallback, state[0]), state, fallback)
@@ -575,7 +573,6 @@ class Restorer:
             if name in extra:  # a former extra that is now a declared field
                 attributes.setdefault(name, extra.pop(name))
             if name not in attributes:  # the field is new
-                self.has_validated_values = True
                 attributes[name] = getattr(fallback(), name, None) if fallback else _get_default(kind, name)
                 if not fallback:
                     _check_not_renamed(kind, name, state)
@@ -591,7 +588,6 @@ class Restorer:
             unset = state[5] if state[5:] else None
             defaults = _get_new_private_defaults(kind, private, unset) if kind.__private_attributes__ else {}
             if defaults and fallback:  # the class may compute them, as it may compute a new field
-                self.has_validated_values = True
                 defaults = self._compute_private(kind, defaults, fallback)
             made.__setstate__(
                 {
@@ -610,7 +606,6 @@ class Restorer:
             # Creating a Struct always runs __post_init__, so prefer the instance built from the original payload.
             has_hook = hasattr(kind, "__post_init__")
             made = fallback() if fallback and has_hook else self._new_struct(kind, attributes, state[0])
-            self.has_validated_values |= type(made) is not kind or hasattr(made, "__dict__")
             put: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
         else:
             made, put = object.__new__(kind), object.__setattr__
@@ -674,15 +669,11 @@ class Restorer:
                 kind, bytes | bytearray if type(content) is bytes else type(content)
             )
 
-        if kind := self._find_matching_class(name, is_compatible) if name else None:
-            return subclasses.rebuild(
-                kind, content, state and {at: self.restore(each, None) for at, each in state.items()}
-            )
-        if name:  # an SDK may import its classes only when it needs them
-            warn_once(
-                _log, f"the class {name} was not found, so its value is restored as a built-in type; import its module"
-            )
-        return subclasses.AttributeDict(content) if has_access else content
+        if not name:
+            return subclasses.AttributeDict(content) if has_access else content
+        if (kind := self._find_matching_class(name, is_compatible)) is None:
+            raise _make_missing_class_error(name)
+        return subclasses.rebuild(kind, content, state and {at: self.restore(each, None) for at, each in state.items()})
 
     def _resolve_class(self, name: str, fallback: _Fallback | None, attributes: dict[str, Payload] | None) -> Any:
         """Return the class stored as ``name``, even if it has moved. Raise DoesNotFit if it is not found.
@@ -704,10 +695,7 @@ class Restorer:
             return type(fallback())
         if found := self._find_matching_class(name, is_compatible):
             return found
-        raise DoesNotFit(
-            f"the class {name} does not exist, or its module is not imported; import the module, and keep the old "
-            "name in it as an alias"
-        )
+        raise _make_missing_class_error(name)
 
     def _find_matching_class(self, name: str, is_compatible: Callable[[type], bool]) -> type | None:
         if (found := _find_class(name)) and is_compatible(found):
@@ -715,6 +703,13 @@ class Restorer:
         if name not in self._moved:
             self._moved[name] = _find_moved_class(name, self._near, is_compatible)
         return self._moved[name]
+
+
+def _make_missing_class_error(name: str) -> DoesNotFit:
+    return DoesNotFit(
+        f"the class {name} does not exist, or its module is not imported; import the module, and keep the old name in "
+        "it as an alias"
+    )
 
 
 def _is_renamed_member(found: Enum, number: int, names: list[str]) -> bool:
@@ -787,14 +782,18 @@ def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
 
 
 def _find_class(name: str) -> type | None:
-    """Return the class named ``module:qualname``, or None if it is not found. The module is never imported."""
+    """Return the class named ``module:qualname``, or None if it is not found."""
     if name == _ATTRIBUTE_DICT:
         return subclasses.AttributeDict
     module, _, path = name.partition(":")
+    modules.import_if_declared(module)
     is_script = module not in sys.modules and modules.is_loaded(module)
     found: Any = sys.modules.get("__main__" if is_script else module)
     for part in path.split("."):
         found = modules.get_namespace(found).get(part)
+        if type(found) is LazyImportType:
+            with suppress(ImportError):
+                found = found.resolve()
     return found if issubclass(type(found), type) else None
 
 

@@ -1,13 +1,16 @@
 """Stored values keep their fields and types, or the loss is logged."""
 
 import pickle
+import sys
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import IntEnum
+from pathlib import Path
 from time import gmtime
 from typing import Any
+from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 import msgpack
@@ -139,9 +142,26 @@ def test_sdk_object_is_stored_without_api_key() -> None:
     assert b"sk_secret" not in bytes.fromhex(stored)
 
 
-def test_dict_of_a_missing_class_is_restored(caplog: pytest.LogCaptureFixture) -> None:
-    stored = dump(Payment(id=1)).replace(b"Payment".hex(), b"Missing".hex())
-    assert (values.load(stored).id, "Missing was not found" in caplog.text) == (1, True)
+def test_dict_of_a_missing_class_does_not_fit() -> None:
+    with pytest.raises(DoesNotFit, match="Missing does not exist"):
+        values.load(dump(Payment(id=1)).replace(b"Payment".hex(), b"Missing".hex()))
+
+
+@pytest.mark.parametrize("statement", ["from {}.models import Hold", "from {} import Hold", "import {}", ""])
+def test_class_is_imported_only_if_declared(statement: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    package = tmp_path / f"p{uuid4().hex[:6]}"
+    package.mkdir()
+    (package / "__init__.py").write_text(f"lazy from {package.name}.models import Hold")
+    (package / "models.py").write_text("class Hold(str): pass")
+    monkeypatch.syspath_prepend(tmp_path)
+    stored = msgpack.packb(["subclass", [f"{package.name}.models:Hold", "a", {}, False]]).hex()
+    if statement:
+        exec(f"lazy {statement.format(package.name)}", {})
+        assert type(values.load(stored)).__name__ == "Hold"
+    else:
+        with pytest.raises(DoesNotFit):
+            values.load(stored)
+        assert package.name not in sys.modules
 
 
 def test_typed_payload_keeps_its_extra_fields() -> None:
@@ -187,9 +207,10 @@ def test_encoding_rejects_oversized_nested_value(width: int, depth: int) -> None
             encode(value)
 
 
-def test_oversized_value_drops_class_names(caplog: pytest.LogCaptureFixture) -> None:
-    assert values.load(dump([SafeString("a")] * 5000)) == ["a"] * 5000
-    assert "stored as their built-in base types" in caplog.text
+def test_class_names_count_towards_the_limit() -> None:
+    assert values.load(dump(["a"] * 5000)) == ["a"] * 5000
+    with pytest.raises(LocalProtocolError, match="at most 65536"):
+        dump([SafeString("a")] * 5000)
     with pytest.raises(LocalProtocolError, match="at most 65536"):
         dump([money(1, "JPY")] * 2000)
 

@@ -21,7 +21,7 @@ import msgpack
 
 from raftcoord.api.payloads import compute_digest
 from raftcoord.types import Payload
-from raftcoord.values.generated import PayloadRestorer, fill_placeholders, warn_if_generated
+from raftcoord.values.generated import PayloadRestorer, fill_placeholders
 from raftcoord.values.plain import EXACT_LEAVES
 from raftcoord.values.removed_fields import check_removed, watch_payload
 from raftcoord.values.typed import Restorer, SnapshotEncoder
@@ -104,10 +104,7 @@ class StoredBranch(NamedTuple):
                 return restorer.restore_instance(kind, state, validate_once)
             case ["instance", _, *state]:
                 restorer = Restorer(on_removed=watch_payload(state, self.sent_payload))
-                payload = restorer.restore_instance(kind, state, validate_once)
-                if restorer.has_validated_values and validated:
-                    warn_if_generated(payload, lambda: read(self.sent_payload()))
-                return payload
+                return restorer.restore_instance(kind, state, validate_once)
         return validate_once()
 
     def decode_return_value(self) -> Any:

@@ -1,6 +1,5 @@
 """Serializes arguments and results for the database, preserving their types without pickle."""
 
-import logging
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
@@ -8,7 +7,6 @@ from typing import Any, Final
 
 import msgpack
 
-from raftcoord._internal.logs.log_once import warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.functions.captures import unwrap_callable
 from raftcoord.types import Payload
@@ -16,8 +14,6 @@ from raftcoord.values import modules
 from raftcoord.values.plain import EXACT_LEAVES
 from raftcoord.values.removed_fields import check_removed
 from raftcoord.values.typed import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
-
-_log: Final = logging.getLogger("raftcoord.values")
 
 _FINGERPRINT_BYTES_MAX: Final = 1 << 30
 """The size limit for fingerprints. It is generous because only their hash is stored."""
@@ -27,18 +23,7 @@ def dump(value: object, what: str, bytes_max: int) -> str:
     """Serialize ``value`` as hex. If it cannot be stored, raise a LocalProtocolError that names ``what``."""
     with suppress(TooLarge):  # it may fit without the lists of its fields
         return _pack(value, what, bytes_max, DetailLevel.TYPES, describes_fields=True)[0].hex()
-    try:
-        return _pack(value, what, bytes_max, DetailLevel.TYPES)[0].hex()
-    except TooLarge:  # it may fit without the names of its classes
-        packed, has_more_data = _pack(value, what, bytes_max, DetailLevel.DATA)
-        if has_more_data:
-            raise
-    warn_once(
-        _log,
-        f"{what}: the value exceeds {bytes_max} bytes when its class names are included, so instances of subclasses "
-        "are stored as their built-in base types; use an id instead of the value",
-    )
-    return packed.hex()
+    return _pack(value, what, bytes_max, DetailLevel.TYPES)[0].hex()
 
 
 def load(text: str, *, near: str = "", is_for_job: bool = False) -> Any:

@@ -1,4 +1,4 @@
-"""Generated values of any type reach the second phase, or a warning is logged."""
+"""Generated values of any type reach the second phase, or the first phase refuses them."""
 
 import secrets
 import threading
@@ -16,8 +16,10 @@ import pydantic
 import pytest
 from bson import Binary, Decimal128, Int64, ObjectId
 
+from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.payloads.stored import StoredBranch
 from raftcoord.participants.payloads.typed import make_payload_reader
+from raftcoord.values.typed import DoesNotFit
 
 
 class Code(str):
@@ -80,20 +82,17 @@ def test_shared_objects_and_constant_secrets_are_not_stored(caplog: pytest.LogCa
     assert b"api-key" not in stored
 
 
-@pytest.mark.parametrize(
-    "values",
-    [
-        [Holder(number, threading.Lock()) for number in range(3)],
-        [Holder(1), Holder(1), Holder(2)],
-        [ObjectId(), ObjectId(), Holder()],
-    ],
-    ids=["unstorable", "changes later", "another class"],
-)
-def test_different_value_is_reported(values: list[Any], caplog: pytest.LogCaptureFixture) -> None:
-    remaining = iter(values)
-    assert both_phases(lambda: next(remaining))[1] is values[2]
-    (message,) = caplog.messages
-    assert "Holder in the payload Order" in message
+def test_generated_value_that_cannot_be_stored_is_refused() -> None:
+    with pytest.raises(LocalProtocolError, match="Holder in the payload Order"):
+        both_phases(lambda: Holder(uuid4(), threading.Lock()))
+    shared = Holder(uuid4(), threading.Lock())
+    assert both_phases(lambda: shared)[1] is shared
+
+
+def test_generated_value_of_a_changed_class_does_not_fit() -> None:
+    values = iter([ObjectId(), ObjectId(), Holder()])
+    with pytest.raises(DoesNotFit, match="cannot be restored as Holder"):
+        both_phases(lambda: next(values))
 
 
 def test_row_that_validation_loads_is_current() -> None:
