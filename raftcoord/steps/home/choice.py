@@ -30,9 +30,9 @@ class Home:
     that already has these tables, so reordering the resources does not change the home. If no resource has the tables,
     the first resource is used.
 
-    ``own`` lists the resource names that were passed to ``Client.local``. If several resources have the tables, the one
-    in ``own`` is preferred, because the remaining resources may be the homes of other applications. See
-    ``Client.from_env`` for the other options.
+    ``own`` lists the resources that the program has passed itself. The others come from cluster.yaml, and may be the
+    homes of other applications. So if several resources have the tables, the one in ``own`` is preferred, and only one
+    in ``own`` prevents a new home. See ``Client.from_env`` for the other options.
 
     If ``has_nodes`` is false, ConfigError is raised unless there is one database, which can commit by itself.
     """
@@ -61,7 +61,7 @@ class Home:
                 f"({', '.join(names) or 'there are none'}){did_you_mean(str(name), names)}"
             )
         self._name = name
-        self.own_resources = [each for each in resources if each.name in own] or resources
+        self.own_resources: Sequence[ResourceConfig] = [each for each in resources if each.name in own] or resources
         self.undo_after_ms = _to_milliseconds("undo_after", undo_after)
         self._kept_ms = _to_milliseconds("key_ttl", key_ttl)
         self.ledger = Ledger(is_awaited=len(resources) > 1, has_nodes=has_nodes)
