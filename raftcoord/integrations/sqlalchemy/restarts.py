@@ -31,7 +31,14 @@ _streaks: Final[dict[tuple[str, Any, str], _Streak]] = {}
 _mutex: Final = threading.Lock()
 
 
-def make_changed_error(view: str, change: Change) -> Unavailable:
+def make_changed_error(view: str, change: Change, filtered: Container[Any]) -> Unavailable:
+    """Return the error for ``change``. ``filtered`` has the attributes that the hooks have given their own SQL."""
+    if change.mapper.attrs.get(change.name) in filtered:
+        return Unavailable(
+            f"{view} did not run after its transaction was restarted, because the request's hooks or dependencies "
+            f"have loaded {change} with a filter or expression that raftcoord cannot repeat. Send the request again. "
+            "To allow retries, filter with with_loader_criteria, or move that query into the view"
+        )
     return Unavailable(
         f"{view} did not run after its transaction was restarted, because {change} is no longer what the request's "
         "hooks or dependencies have loaded. Send the request again"
@@ -41,8 +48,7 @@ def make_changed_error(view: str, change: Change) -> Unavailable:
 def check_repeatable(view: str, change: Change, filtered: Container[Any], began_at: float) -> None:
     """Raise LocalProtocolError if every request would find ``change`` after the restart that precedes the view.
 
-    ``filtered`` has the attributes that the hooks' queries have given their own SQL. ``began_at`` is the time at which
-    their transaction began.
+    ``began_at`` is the time at which the hooks' transaction began.
     """
     if change.mapper.attrs.get(change.name) in filtered or _keeps_recurring(view, change, began_at):
         raise LocalProtocolError(
