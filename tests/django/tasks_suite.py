@@ -109,16 +109,36 @@ def test_task_works_in_admin(sent: Sent, receivers: Any) -> None:
 
 
 @pytest.mark.usefixtures("atomic_requests")
-def test_task_under_atomic_requests_runs_only_if_request_commits(sent: Sent, monkeypatch: Any) -> None:
-    warnings: list[str] = []
-    monkeypatch.setattr("raftcoord.django.tasks.warn_once", lambda _, message: warnings.append(message))
-    serve(lambda _: HttpResponse([alone("alone"), in_block("block")]))()
-    assert "separate transaction on 'stock'" in warnings[0]
+def test_task_under_atomic_requests_runs_only_if_request_commits(sent: Sent) -> None:
+    serve(lambda _: HttpResponse([alone("alone"), in_block("block"), Item.objects.using("stock").count()]))()
     with pytest.raises(ZeroDivisionError):
         serve(lambda _: (alone("failed"), 1 / 0))()
     with pytest.raises((ZeroDivisionError, LocalProtocolError)):
         serve(after(lambda: alone("before the handler"), atomic(key=KEY), lambda: 1 / 0))()
     assert sent() == ["alone", "block"]
+
+
+@COMMITS
+def test_task_does_not_commit_before_write_to_other_database(raftcoord_django: Any, atomic_requests: None) -> None:  # noqa: F811
+    def stock_up(name: str) -> None:
+        Item.objects.using("stock").create(name=name, amount=1)
+
+    def discard_task() -> None:
+        with suppress(KeyError), transaction.atomic():
+            alone("discarded")
+            raise KeyError
+
+    announced.clear()
+    with pytest.raises(LocalProtocolError, match="separate transaction on 'stock'"):
+        serve(lambda _: HttpResponse([Order.objects.create(), alone("refused"), stock_up("refused")]))()
+    serve(lambda _: HttpResponse([discard_task(), stock_up("no task")]))()
+    serve(atomic(lambda _: HttpResponse([alone("decorated"), stock_up("decorated")])))()
+    with transaction.atomic(), transaction.atomic("stock"):
+        stock_up("commits first")
+        alone("commits last")
+    raftcoord_django.settle()
+    assert (sorted(announced), items()) == (["commits last", "decorated"], [])
+    assert {each.name for each in Item.objects.using("stock")} == {"no task", "decorated", "commits first"}
 
 
 def test_other_database_is_refused_in_django_transaction(sent: Sent) -> None:

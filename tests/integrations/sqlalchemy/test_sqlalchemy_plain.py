@@ -265,16 +265,3 @@ def test_async_session_keeps_its_import_path() -> None:
     assert AsyncSession.sync_session_class is Session
     with pytest.raises(AttributeError, match="no attribute 'Sessions'"):
         integration.Sessions  # noqa: B018
-
-
-def test_plain_sqlalchemy_session_warns_on_two_engines(shop: Shop, engines: Any) -> None:
-    """It commits one engine after the other, and a crash in between leaves half of the transaction."""
-    binds = {User: engines[0], Address: engines[1]}
-    with sa_orm.Session(binds=binds) as session:
-        session.add(User(name="alone"))
-        session.commit()
-        session.add(spongebob())
-        with pytest.warns(RuntimeWarning, match=r"class_=raftcoord\.integrations\.sqlalchemy\.Session") as warned:
-            session.commit()
-        assert warned[0].filename == __file__
-    assert shop.rows() == (2, 1)
