@@ -5,6 +5,7 @@ from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.decision import Decision
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.time_limits import TimeLimits
+from raftcoord.databases.error_descriptions import mark_quoted, quote_error
 from raftcoord.databases.failures import as_aborted, is_driver_error
 from raftcoord.databases.protocols import (
     BranchEnded,
@@ -38,6 +39,10 @@ class TransactionErrors:
 
     def convert(self, error: RaftcoordError, branch: EnlistedBranch | None) -> RaftcoordError:
         """Return the exception that the application receives for an ``error`` that prevented the commit."""
+        quoted = quote_error(error, error.reason if isinstance(error, Aborted) else str(error))
+        return mark_quoted(self._convert(error, branch), quoted)  # the result may be raised without the error's chain
+
+    def _convert(self, error: RaftcoordError, branch: EnlistedBranch | None) -> RaftcoordError:
         name = None if branch is None else branch.gid.branch
         if isinstance(error, Aborted):
             return Aborted(self._txid, error.reason, error.branch, error.cause, error.code)

@@ -26,6 +26,7 @@ from raftcoord._internal.logs.sanitize import RateLimitedLogger
 from raftcoord.api.payloads import ResultTooLarge, validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, TABLE, Action, Ask, BranchState, Rule
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.databases.failures import group_members, transient_cause
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError, broken
 from raftcoord.participants.interface import (
@@ -439,6 +440,8 @@ class ManagedParticipant(SeveralClusters):
         """
         if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
+        if describe_error(error) != str(error):
+            self._failed_outcome_log.warning("transaction %s was refused: %s", str(txid), error)
         return votes.busy_vote(error)
 
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:

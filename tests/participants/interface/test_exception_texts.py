@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import pickle
 import socket
 import sqlite3
 import threading
@@ -23,8 +24,9 @@ from raftcoord import limits
 from raftcoord._internal.logs.sanitize import sanitize_error
 from raftcoord.api import operations
 from raftcoord.background.resolver import resolving
-from raftcoord.databases.protocols import ConnectionLost
-from raftcoord.errors import Refused, Unavailable
+from raftcoord.client.txn.abort_reason import make_abort_reason
+from raftcoord.databases.protocols import CannotPrepare, ConnectionLost
+from raftcoord.errors import Aborted, Refused, Unavailable
 from raftcoord.outbox.interface import NotDelivered
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.relay import OutboxRelay
@@ -282,6 +284,21 @@ def test_node_receives_no_text_from_application(
         assert SECRET not in str(history.look_up(client._settings.home.open(), str(tx.txid)))
     tap.expect("Task")
     tap.expect("Relay")
+
+
+def test_node_receives_no_text_of_earlier_failure(cluster: OneNodeCluster, tap: Tap) -> None:
+    with pytest.raises(CannotPrepare) as failed:
+        raise_quoting(CannotPrepare, "Savepoint")
+
+    def continue_after_failure() -> None:
+        with cluster.client().transaction(locks=["order"]) as tx:
+            tx._coordinator.rollback_only.set(failed.value)
+            tx._coordinator.check_can_commit()
+
+    with pytest.raises(Aborted, match=SECRET) as aborted:
+        continue_after_failure()
+    until(lambda: b"SavepointError" in tap.received)
+    assert SECRET not in make_abort_reason(pickle.loads(pickle.dumps(aborted.value))).reason
 
 
 def test_node_receives_no_text_from_resolver(
