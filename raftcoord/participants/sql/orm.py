@@ -20,7 +20,6 @@ from typing import Any, Final
 
 from raftcoord._internal.concurrency.user_code import start_in_thread
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.logs.sanitize import scrub_error
 from raftcoord.databases import drivers
 from raftcoord.databases.protocols import ConnectionLost
 from raftcoord.databases.session import NO_BRANCH, DriverSession, execute
@@ -178,7 +177,7 @@ class OrmSessions(ThreadSessions):
         except RaftcoordError:
             raise
         except Exception as error:
-            raise ConnectionLost(scrub_error(error).partition("\n")[0]) from None
+            raise ConnectionLost(str(error).partition("\n")[0]) from None
 
     def _close_session(self, driver_session: DriverSession) -> None:
         if (connection := self._connections.pop(driver_session, None)) is not None:

@@ -86,13 +86,13 @@ def test_overdue_report_stays_accurate_with_backlog(
     monkeypatch.setattr(owed_work, "COUNT_MAX", 1)
     buy(shop)
     (task,) = shop.store.tasks.select("1 = 1")
-    error = "503 for https://user:secret@pay.example/hook/secret?key=secret"
+    error = "HTTPError: 503 for https://user:secret@pay.example/hook/secret?key=secret"
     shop.store.tasks.insert(task._replace(id=str(TxId.new()), name="other", last_error=error))
     for jobs in (shop.store.steps, shop.store.tasks):
         jobs.update("1 = 1", due_ms=0)
     assert overdue(owed) == [("tasks", 1, False), ("tasks", 1, False), ("unknown", 1, False)]
     for shown in (owed.overdue, history.look_up(shop.store, task.txid)):
-        assert "pay.example" in str(shown)
+        assert "HTTPError" in str(shown)
         assert "secret" not in str(shown)
 
 
