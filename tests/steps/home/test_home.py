@@ -25,10 +25,15 @@ def test_home_database_is_unchanged_when_resources_are_reordered(shop: Shop) -> 
 
 
 @SQLITE
-def test_ambiguous_home_requires_explicit_name(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_second_home_is_created_only_for_another_application(shop: Shop, tmp_path: Path) -> None:
     shop.client.run(lambda tx: 1, key="k", operation="order")
-    assert shop.new_client(home="stock").run(lambda tx: 2, key="k", operation="order") == 2
-    assert "remain in 'orders'" in caplog.text
+    (tmp_path / "damaged").write_text("not a database")
+    unreadable = {**shop.resources, "orders": f"sqlite:///{tmp_path}/damaged"}
+    for resources in (shop.resources, unreadable):
+        with pytest.raises((ConfigError, Unavailable), match="run: raftcoord resource init stock --home"):
+            shop.new_client(home="stock", resources=resources).run(lambda tx: 2, key="k", operation="order")
+    another = shop.new_client(home="stock", resources={"stock": shop.resources["stock"]})
+    assert another.run(lambda tx: 2, key="k", operation="order") == 2
     with pytest.raises(ConfigError, match=r"orders, stock\. Pass home="):
         shop.new_client().run(lambda tx: 3, key="k", operation="order")
 
