@@ -8,18 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, Token
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 from weakref import ref
 
 from raftcoord._internal import portable
+from raftcoord._internal.starlette_responses import ResponseWatch
 from raftcoord.errors import LocalProtocolError
-
-
-class _ResponseWatch(Protocol):
-    """The part of starlette_responses.ResponseWatch that is needed here. That module loads asyncio."""
-
-    @property
-    def has_responded(self) -> bool: ...
 
 
 @dataclass(eq=False)
@@ -30,7 +24,7 @@ class Enclosure:
     remedy: str = "Do this work in the outer transaction, for example with tx.call, or after it"
     allows_keys: bool = False
     is_open: bool = False
-    response_watch: _ResponseWatch | None = None
+    response_watch: ResponseWatch | None = None
     """Set for a ``with`` block, which can stay open after a web response. Transactions may then start inside it."""
 
     @property

@@ -1,14 +1,12 @@
 """Every use of private or undocumented names of FastAPI and Starlette. Check this file for each of their releases."""
 
 import copy
-import functools
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 from fastapi import APIRouter, Depends, Request, Response
 from fastapi.routing import APIRoute
-from starlette.applications import Starlette
 from starlette.datastructures import FormData
 from starlette.types import Receive, Scope, Send
 
@@ -33,33 +31,6 @@ def dependencies_of(request: Request) -> Iterator[Any]:
             yield from walk(each)
 
     return walk(route_of(request).dependant)
-
-
-def wrap_send(wrap: Callable[[Scope, Send], Send]) -> None:
-    """Patch all Starlette applications to pass their ASGI ``send`` function through ``wrap``.
-
-    A middleware cannot be used instead, because it would not see the responses for unhandled errors.
-    """
-    original = Starlette.__call__
-
-    @functools.wraps(original)
-    async def call(app: Starlette, scope: Scope, receive: Receive, send: Send) -> None:
-        await original(app, scope, receive, wrap(scope, send))
-
-    setattr(Starlette, "__call__", call)  # noqa: B010
-
-
-@functools.cache
-def wrap_requests(block: Callable[[], AbstractContextManager[None]]) -> None:
-    """Patch all Starlette applications to handle each HTTP request, including its middleware, inside ``block``."""
-    original = Starlette.__call__
-
-    @functools.wraps(original)
-    async def call(app: Starlette, scope: Scope, receive: Receive, send: Send) -> None:
-        with block() if scope["type"] == "http" else nullcontext():
-            await original(app, scope, receive, send)
-
-    setattr(Starlette, "__call__", call)  # noqa: B010
 
 
 def check_request(request: Request) -> None:
