@@ -40,6 +40,8 @@ class Inbound:
         self.name = NodeName("")
         self.identity = ""
         self.boot: object = None
+        self.token: object = None
+        """The local secret that the peer has presented."""
         self.asked = False
         """Whether an ``ALIVE`` request is open."""
         self.is_alive = False

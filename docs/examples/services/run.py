@@ -74,6 +74,8 @@ class Shop:
             "NODES": ",".join(f"http://{node.http}" for node in Config.load(self.data).nodes),
             "SERVICES": json.dumps({other: url for other, url in self.urls.items() if other != "orders"}),
         }
+        if name not in PYTHON:  # Client.local reads the file itself
+            env["NODE_SECRET"] = (self.data / "data/local.secret").read_text().strip()
         with (self.data / f"{name}.log").open("a") as log:
             self.processes[name] = subprocess.Popen(command, cwd=HERE, env=env, stdout=log, stderr=log, process_group=0)
 

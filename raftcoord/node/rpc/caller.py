@@ -3,6 +3,7 @@
 from typing import Final
 
 from raftcoord.api.messages.client_tags import make_client_tag
+from raftcoord.errors import LocalProtocolError
 from raftcoord.node.access.callers import RepeatWait, get_allowed_branch
 from raftcoord.node.handlers.requests import OperationHandler
 from raftcoord.node.participants.sessions import ParticipantSession
@@ -34,10 +35,10 @@ class RpcCaller:
         self.methods = methods
         self.principal = principal
         self.token = ""
-        """The digest of the caller's token, or "" if it authenticated with a certificate."""
+        """With TLS, the digest of the caller's token; without, the secret that it presented. Otherwise ""."""
         self.session = session
-        self.refusal = ""
-        """The error message for every request of a client that is too old, or ""."""
+        self.refusal: LocalProtocolError | None = None
+        """The error for every request of a client that is too old or lacks the secret."""
         self.name = get_allowed_branch(principal) if session is None else session.name
 
     @property

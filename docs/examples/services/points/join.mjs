@@ -10,12 +10,14 @@ const TICKET = new RegExp(`^(${FIELDS.join("\\.")})\\.([0-9a-f]{64})$`);
 class Invalid extends Error {}
 
 // Returns join(header, view). view(db) returns an object with an HTTP status, and join adds the receipt to it.
-export function joiner(resource, pool, nodes) {
+// `token` is the secret of a local node.
+export function joiner(resource, pool, nodes, token) {
   const keys = new Map();
   let fetching, cluster, servedUntil = 0, usual = { age: 0, at: -Infinity };
 
   async function askAll(operation, body = {}) {
-    const options = { method: "POST", body: JSON.stringify(body), headers: { "Content-Type": "application/json" } };
+    const headers = { "Content-Type": "application/json", Authorization: `Bearer ${token}` };
+    const options = { method: "POST", body: JSON.stringify(body), headers };
     const ask = (node) => fetch(`${node}/v1/${operation}`, { ...options, signal: AbortSignal.timeout(1000) })
       .then((response) => (response.ok ? response.json() : null)).catch(() => null);
     return (await Promise.all(nodes.map(ask))).filter(Boolean);

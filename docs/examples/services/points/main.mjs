@@ -6,7 +6,7 @@ import { joiner } from "./join.mjs";
 
 const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL, connectionTimeoutMillis: 5000 });
 pool.on("error", () => {}).on("connect", (db) => db.on("error", () => {})); // the next query reports a lost connection
-const join = joiner("points", pool, process.env.NODES.split(","));
+const join = joiner("points", pool, process.env.NODES.split(","), process.env.NODE_SECRET);
 
 async function award(db, order) {
   if (typeof order?.id !== "string" || !Number.isInteger(order.count)) return { status: 400, detail: "not an order" };

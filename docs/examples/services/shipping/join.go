@@ -43,10 +43,12 @@ type Result struct {
 type View func(context.Context, *sql.Conn, *http.Request) (Result, error)
 
 // Service joins transactions with one database. Nodes has the HTTP URLs of all nodes.
+// Token is the secret of a local node.
 type Service struct {
 	Resource string
 	Pool     *sql.DB
 	Nodes    []string
+	Token    string
 
 	keys      sync.Map
 	fetching  sync.Mutex
@@ -286,12 +288,22 @@ type answer struct {
 	}
 }
 
+func (s *Service) post(url, body string) (*http.Response, error) {
+	request, err := http.NewRequest(http.MethodPost, url, strings.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	request.Header.Set("Authorization", "Bearer "+s.Token)
+	return nodeClient.Do(request)
+}
+
 func (s *Service) askAll(operation, body string) (answers []answer) {
 	results := make(chan answer)
 	for _, node := range s.Nodes {
 		go func(url string) {
 			var result answer
-			if response, err := nodeClient.Post(url, "application/json", strings.NewReader(body)); err == nil {
+			if response, err := s.post(url, body); err == nil {
 				json.NewDecoder(response.Body).Decode(&result)
 				response.Body.Close()
 			}

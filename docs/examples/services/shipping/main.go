@@ -37,6 +37,7 @@ func main() {
 		log.Fatal(err)
 	}
 	pool.SetMaxOpenConns(10)
-	service := &Service{Resource: "shipping", Pool: pool, Nodes: strings.Split(os.Getenv("NODES"), ",")}
+	nodes := strings.Split(os.Getenv("NODES"), ",")
+	service := &Service{Resource: "shipping", Pool: pool, Nodes: nodes, Token: os.Getenv("NODE_SECRET")}
 	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), service.Join(ship)))
 }
