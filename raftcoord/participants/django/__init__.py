@@ -55,10 +55,6 @@ class DjangoDatabase(OrmDatabase):
         versions.require_names("Django", connections[using], private_names)
         self._using = using
 
-    def _get_job_hash_parts(self) -> dict[str, object]:
-        """Return what identifies this adapter in a job's hash; see steps/functions/own_objects.py."""
-        return {"<alias>": self._using}
-
     def _get_sqlite_name(self) -> str | None:
         wrapper = connections[self._using]
         return str(wrapper.settings_dict["NAME"]) if wrapper.vendor == "sqlite" else None

@@ -482,10 +482,6 @@ class SqliteParticipant(SeveralClusters):
 
     # -- the end of a batch ---------------------------------------------------------------------------------------
 
-    def _get_job_hash_parts(self) -> dict[str, object]:
-        """Return what identifies this participant in a job's hash; see steps/functions/own_objects.py."""
-        return {"<file>": self._file.path}
-
     def _read_newest_at_start_ms(self) -> int:
         if self._newest_at_start_ms is None:
             self._newest_at_start_ms = self._file.newest_finished_ms()

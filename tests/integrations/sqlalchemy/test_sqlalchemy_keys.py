@@ -138,7 +138,7 @@ def test_duplicates_share_a_small_pool(services: Services, sessions: Any, provid
     def send(_: int) -> Any:
         all_started.wait(30)
         with sessions(bind=engine) as session:
-            return session.run(work, key=key, attempts=1)
+            return session.run(work, key=key, operation="order", attempts=1)
 
     engine: Any = attach(create_engine(services.url("stock"), pool_size=size, max_overflow=0), "stock")
     services.callback(engine.dispose)

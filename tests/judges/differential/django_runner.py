@@ -112,8 +112,9 @@ class RaftcoordRun(HostRun):
 
     def _call(self, body: Callable[[], Any], **options: Any) -> Any:
         self._has_service = False
-        key = functools.partial(secrets.token_hex, 8) if self._extra == "key" else None
-        decorated = atomic(*self._aliases, key=key, timeout=_TIMEOUT_S, **options)(body)
+        if self._extra == "key":
+            options |= {"key": functools.partial(secrets.token_hex, 8), "operation": "order"}
+        decorated = atomic(*self._aliases, timeout=_TIMEOUT_S, **options)(body)
         return async_to_sync(decorated)() if iscoroutinefunction(body) else decorated()
 
     def mark(self) -> None:

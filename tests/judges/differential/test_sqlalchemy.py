@@ -228,7 +228,7 @@ class Side(ExitStack):
     def _run_transaction(self, p: Probe, work: Callable[[object], None], extra: str) -> None:
         if extra == "key" and self._client is not None:
             function = (lambda session: session.run_sync(work)) if self.is_async else work
-            wait(p.outer.run(function, key=str(uuid4()), attempts=1))
+            wait(p.outer.run(function, key=str(uuid4()), operation="order", attempts=1))
         else:
             with p.session.begin():
                 work(p.outer)

@@ -1,179 +1,213 @@
-"""Captured values hold the jobs that may belong to another account, and ``name=`` frees the others."""
+"""A step or task that captures values needs a name, and no job runs with another account."""
 
 import json
-import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
-from decimal import Decimal
-from types import SimpleNamespace
+from functools import partial, update_wrapper, wraps
 from typing import Any
 
-import flask
 import pytest
 
 import raftcoord
-from raftcoord.steps.functions import registry
+from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.functions.decorators import STEPS, TASKS
 from tests.steps.provider import throw
 from tests.steps.shop import SQLITE, Cli, Crash, Shop
 
-pytestmark = pytest.mark.real_start
-
-RELEASED = {
-    "module": "tests.steps.functions.test_captures",
-    "function": "define.<locals>.bill",
-    "code": "9a12de83",
-    "captured": "74a53b089ee1b9bd",
-    "used": {"settings.account": "ca2dd5", "settings.timeout": "97716c", "account": "ca2dd5"},
-}
-"""The source that release 0.4.0 stores for ``define("ann", 2.5)``."""
-
 
 def restart() -> None:
-    for name in ("bill", "bill_ann", "bill_bob"):
+    for name in ("bill", "bill-ann", "bill-bob"):
         STEPS.pop(name, None)
-    TASKS.pop("greet", None)
-    registry._warned.clear()
+        TASKS.pop(name, None)
 
 
 @pytest.fixture(autouse=True)
 def _new_process() -> Iterator[None]:
-    restart()
     yield
     restart()
 
 
-def define(account: object, timeout: object = 1.0, refunds: Any = None, **options: Any) -> Any:
-    settings = SimpleNamespace(account=account, timeout=timeout, regions=["eu", {"tax": Decimal(19)}])
-    log = SimpleNamespace(note=([] if refunds is None else refunds).append)
+def bill(key: str, account: object = "default") -> object:
+    return account
 
-    @raftcoord.step(**options)
-    def bill(key: str) -> object:
-        return settings.account, settings.timeout
 
-    bill.undo(lambda key, result: log.note(account))
+class Gateway:
+    def __init__(self, account: object) -> None:
+        self.account = account
+
+    def bill(self, key: str) -> object:
+        return self.account
+
+
+def decorate(setting: object, function: Callable[..., Any] = bill) -> Callable[..., Any]:
+    @wraps(function)
+    def wrapper(*args: Any) -> object:
+        return function(*args) or setting
+
+    return wrapper
+
+
+def by_closure(account: object) -> Callable[..., Any]:
+    def bill(key: str, *result: object) -> object:
+        return account
+
     return bill
 
 
-def schedule(function: Any) -> tuple[str, str]:
-    function._dump_arguments((), {})
-    return function.name, function._source
+def by_default(account: object) -> Callable[..., Any]:
+    def bill(key: str, account: object = account) -> object:
+        return account
+
+    return bill
 
 
-def test_capture_hashes_match_release_0_4() -> None:
-    assert json.loads(define("ann", 2.5)._source) == RELEASED | {"measures": ["settings.timeout"]}
+def by_later_variable(account: object) -> Callable[..., Any]:
+    def bill(key: str) -> object:
+        return payee
+
+    if account is None:
+        payee = account
+    return bill
 
 
-@pytest.mark.parametrize(
-    ("account", "name", "runs"), [("ann", None, True), ("bob", None, False), ("bob", "bill", True)]
-)
-def test_release_0_4_job_is_matched_by_captured_values(account: str, name: str | None, runs: bool) -> None:
-    step = define(account, 30.0, name=name)
-    assert STEPS.find("bill", json.dumps(RELEASED)) is (step if runs else None)
+def without_captures() -> Callable[..., Any]:
+    def bill(key: str) -> None:
+        pass
+
+    return bill
 
 
-@pytest.mark.parametrize(("account", "name", "count"), [("ann", None, 1), ("ann", "bill", 0), (0.5, None, 0)])
-def test_unnamed_closure_warns_once(
-    account: object, name: str | None, count: int, caplog: pytest.LogCaptureFixture
-) -> None:
+FACTORIES: dict[str, Callable[[object], Any]] = {
+    "closure": by_closure,
+    "default": by_default,
+    "method": lambda account: Gateway(account).bill,
+    "partial": lambda account: update_wrapper(partial(bill, account=account), bill),
+    "decorated closure": lambda account: decorate(1, by_closure(account)),
+    "decorated method": lambda account: decorate(1, Gateway(account).bill),
+}
+
+
+@pytest.mark.parametrize("factory", [*FACTORIES.values(), by_later_variable])
+def test_function_that_captures_values_needs_a_name(factory: Callable[[object], Any]) -> None:
+    for decorator in (raftcoord.step, raftcoord.task):
+        with pytest.raises(LocalProtocolError, match="each account needs its own"):
+            decorator(factory("ann"))
+    assert "bill" not in {*STEPS, *TASKS}
+    tasks = [raftcoord.task(name=f"bill-{each}")(factory(each)) for each in ("ann", "bob")]
+    assert [TASKS.find(each.name, each._source) for each in tasks] == tasks
+
+
+def test_undo_or_lookup_that_captures_values_needs_a_name() -> None:
+    step = raftcoord.step(bill)
+    for register in (step.undo, step.lookup):
+        with pytest.raises(LocalProtocolError, match="captures account"):
+            register(by_closure("ann"))
+        register(decorate(1))
+
+
+@pytest.mark.parametrize("create", [lambda: bill, lambda: decorate(3), without_captures])
+def test_function_without_captured_values_needs_no_name(create: Callable[[], Any]) -> None:
+    first, second = raftcoord.task(create()), raftcoord.task(create())
+    first._dump_arguments((), {})
+    assert TASKS.find(first.name, first._source) is second
+
+
+def test_second_wrapper_with_other_settings_needs_a_name() -> None:
+    first = raftcoord.task(decorate("ann"))
+    with pytest.raises(LocalProtocolError, match="each account needs its own"):
+        raftcoord.task(decorate("bob"))
+    assert TASKS["bill"] is first
+
+
+@pytest.mark.parametrize("factory", FACTORIES.values(), ids=FACTORIES)
+def test_replaced_definition_is_refused_unless_it_holds_equal_values(factory: Callable[[object], Any]) -> None:
+    first, newest = (raftcoord.task(name="bill")(factory(each)) for each in ("ann", "bob"))
+    newest._dump_arguments((), {})
+    with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
+        first._dump_arguments((), {})
+
+
+def test_replaced_step_is_refused_if_only_its_undo_differs() -> None:
+    steps = [raftcoord.step(name="bill")(bill) for _ in range(3)]
+    for step, account in zip(steps, ("ann", "bob", "bob"), strict=True):
+        step.undo(by_closure(account))
+    steps[1]._dump_arguments((), {})
+    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
+        steps[0]._dump_arguments((), {})
+
+
+def test_definition_does_not_load_a_captured_proxy() -> None:
+    class Proxy:
+        def __getattribute__(self, name: str) -> Any:
+            raise RuntimeError("outside a request")
+
     for _ in range(2):
-        schedule(define(account, name=name))
-        assert ["add name='bill'" in each for each in caplog.messages] == [True] * count
+        raftcoord.task(name="bill")(by_closure(Proxy()))._dump_arguments((), {})
+
+
+RECORDED: dict[str, dict[str, Any]] = {
+    "top-level": {"function": "bill", "captured": "ee2c26c4c3f00674"},
+    "decorated": {"function": "bill", "captured": "9713a0ae30638380"},
+    "closure": {"function": "by_closure.<locals>.bill", "captured": "9842ea7389c6a990", "used": {"account": "ca2dd5"}},
+    "method": {"function": "Gateway.bill", "captured": "fbc33721a91475ef", "used": {"self.account": "ca2dd5"}},
+    "partial": {"function": "bill", "captured": "1deddd65313f5ff2", "used": {"account": "ca2dd5"}},
+    "frozendict": {"function": "by_closure.<locals>.bill", "captured": "4dce30e4c962266c"},
+    "undo": {"function": "bill", "captured": "d2b5bd38d490a566"},
+}
+"""The sources that release 0.14 stores with the account "ann", without ``module`` and ``code``."""
+
+
+def recorded(kind: str, **fields: Any) -> str:
+    return json.dumps(RECORDED[kind] | fields | {"module": __name__})
+
+
+@pytest.mark.parametrize("kind", ["top-level", "decorated"])
+@pytest.mark.parametrize("options", [{}, {"name": "bill"}, {"name": "bill-ann", "former_names": "bill"}])
+def test_hashed_job_of_top_level_function_runs(kind: str, options: dict[str, Any]) -> None:
+    task = raftcoord.task(**options)(decorate("other setting"))
+    assert TASKS.find("bill", recorded(kind)) is task
+    assert TASKS.find("bill", recorded(kind, has_others=True)) is None
+
+
+@pytest.mark.parametrize("kind", ["closure", "frozendict", "method", "partial"])
+@pytest.mark.parametrize("function", [bill, by_closure("bob")])
+@pytest.mark.parametrize("options", [{"name": "bill"}, {"name": "bill-bob", "former_names": "bill"}])
+def test_hashed_job_of_unnamed_function_waits(kind: str, function: Any, options: dict[str, Any]) -> None:
+    raftcoord.task(**options)(function)
+    assert "raftcoord job retry ID --by-name" in TASKS.explain_unrunnable("bill", recorded(kind), None, None)
+
+
+def test_hashed_job_waits_if_only_the_undo_has_captured_the_account() -> None:
+    raftcoord.step(name="bill")(bill).undo(by_closure(frozendict(account="bob")))
+    assert STEPS.find("bill", recorded("undo")) is None
+
+
+def test_hashed_job_of_named_function_runs_unless_accounts_have_shared_the_name() -> None:
+    job, task = recorded("closure", is_named=True), raftcoord.task(name="bill")(by_closure("new setting"))
+    assert TASKS.find("bill", job) is task
+    assert TASKS.find("bill", recorded("closure", is_named=True, has_others=True)) is None
+    raftcoord.task(name="bill")(by_closure("bob"))
+    assert TASKS.find("bill", job) is None
+    restart()
+    raftcoord.task(name="bill-bob", former_names="bill")(by_closure("bob"))
+    assert TASKS.find("bill", job) is None
 
 
 @SQLITE
-def test_adding_name_unblocks_pending_refund(shop: Shop) -> None:
-    step, refunds = define("old key"), list[str]()
-    with suppress(Crash):
-        shop.client.run(lambda tx: (tx.step(step), throw(Crash)), key="order")
-    restart()
-    define("new key", refunds=refunds)
-    assert (len(shop.run_worker()), refunds) == (1, [])
-    assert "add name='bill'" in STEPS.explain_unrunnable("bill", step._source, None, None)
-    restart()
-    define("new key", refunds=refunds, name="bill")
-    assert (shop.run_worker(), refunds) == ([], ["new key"])
-
-
-@SQLITE
+@pytest.mark.real_start
 def test_retry_by_name_refunds_only_through_the_named_definition(shop: Shop, cli: Cli) -> None:
-    step, refunds = define("former ann"), list[str]()
+    refunds = list[str]()
+
+    def define(account: str, **options: Any) -> Any:
+        step = raftcoord.step(name=f"bill-{account}", **options)(by_closure(account))
+        step.undo(lambda key, result: refunds.append(account))
+        return step
+
+    step = define("ann", former_names="bill")
+    define("bob")
     with suppress(Crash):
-        shop.client.run(lambda tx: (tx.step(step), throw(Crash)), key="order")
-    restart()
-    define("ann", refunds=refunds, name="bill_ann", former_names="bill")
-    define("bob", refunds=refunds, name="bill_bob")
+        shop.client.run(lambda tx: (tx.step(step), throw(Crash)), key="order", operation="order")
+    shop.store.steps.update("1 = 1", name="bill", source=recorded("closure"))
     (job,) = shop.run_worker()
     cli("job", "retry", job.id, "--by-name")
     assert (shop.run_worker(), refunds) == ([], ["ann"])
-
-
-def test_named_step_skips_jobs_of_other_account() -> None:
-    job = schedule(define("ann"))
-    for account in ("ann", "bob"):
-        restart()
-        step = define(account, name=f"bill_{account}", former_names="bill")
-        assert STEPS.find(*job) is (step if account == "ann" else None)
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "runs"),
-    [
-        (2.5, 30, True),
-        (None, datetime(2026, 1, 1, tzinfo=UTC), True),
-        (timedelta(1), timedelta(2), True),
-        ((1.0, 2.0), (1.0, 3.0), True),
-        (1, 2, False),
-        ((1, 0.5), (2, 0.5), False),
-    ],
-)
-def test_changed_float_or_time_does_not_block_jobs(before: Any, after: Any, runs: bool) -> None:
-    job = schedule(define("ann", before))
-    restart()
-    step = define("ann", after)
-    assert STEPS.find(*job) is (step if runs else None)
-
-
-@pytest.mark.parametrize("name", [None, "bill"])
-def test_captured_float_distinguishes_definitions_of_same_step(name: str | None) -> None:
-    reduced, _ = define(0.07), define(0.19)
-    job = schedule(reduced)
-    assert STEPS.find(*job) is reduced
-    restart()
-    define(0.19, name=name)
-    assert STEPS.find(*job) is None
-
-
-def create_app(extension: str = "ann", early: str = "", late: str = "", name: str | None = "greet") -> Any:
-    app = flask.Flask(__name__)
-    app.secret_key = secrets.token_hex()
-    app.extensions["payments"] = {"SECRET_KEY": early}
-
-    @raftcoord.task(name=name)
-    def greet(key: str) -> object:
-        return app.app_context()
-
-    app.config["ACCOUNT"] = late
-    app.extensions["shipping"] = {"account": extension}
-    return greet
-
-
-@pytest.mark.parametrize("calls", [1, 2])
-@pytest.mark.parametrize("difference", [{}, {"early": "bob"}, {"late": "bob"}, {"extension": "bob"}, {"name": None}])
-def test_flask_secret_key_change_does_not_block_jobs(calls: int, difference: Any) -> None:
-    create_app()
-    job = schedule(create_app(**difference))
-    restart()
-    tasks = [create_app() for _ in range(calls)]
-    assert TASKS.find(*job) is (None if difference else tasks[-1])
-
-
-def test_former_names_option_selects_definition_for_ambiguous_job() -> None:
-    job = schedule([define(secrets.token_hex(), name="bill") for _ in range(2)][-1])
-    restart()
-    define("ann", name="bill"), define("bob", name="bill")
-    assert "add former_names=['bill'] to the right one" in STEPS.explain_unrunnable(*job, None, None)
-    restart()
-    right, _ = define("ann", name="bill_ann", former_names="bill"), define("bob", name="bill_bob")
-    assert STEPS.find("bill", None) is right  # --by-name removes the source

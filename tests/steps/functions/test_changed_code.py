@@ -49,11 +49,11 @@ def test_jobs_run_with_account_captured_by_their_own_closure(shop: Shop) -> None
     books = []
 
     def define(account: str) -> tuple[Any, Any]:
-        @raftcoord.step
+        @raftcoord.step(name=f"debit-{account}")
         def debit_account(key: str) -> str:
             return account
 
-        @raftcoord.task
+        @raftcoord.task(name=f"pay-{account}")
         def pay_from_account(key: str) -> None:
             books.append(("payout", account))
 

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -65,97 +64,15 @@ def explain_unrunnable(task: Task[...], arguments: str | None = None) -> str:
 
 
 class Gateway:
-    def __init__(self, account: object, started: int = 0) -> None:
-        self.account, self.started = account, started
+    def __init__(self, account: object) -> None:
+        self.account = account
 
     def pay(self, key: str) -> object:
         return self.account
 
 
-def by_closure(account: object, name: str | None = None) -> Task[...]:
-    def pay(key: str) -> object:
-        return account
-
-    return raftcoord.task(name=name)(pay)
-
-
-def by_default(account: object) -> Task[...]:
-    def pay(key: str, account: object = account) -> object:
-        return account
-
-    return raftcoord.task(pay)
-
-
-def by_method(account: object, started: int = 0) -> Task[...]:
-    return raftcoord.task(Gateway(account, started).pay)
-
-
-def by_client(account: object) -> Task[...]:
-    return by_closure(SimpleNamespace(options={"accounts": [account]}))
-
-
-@pytest.mark.parametrize("factory", [by_closure, by_default, by_method, by_client, partial(by_closure, name="pay")])
-def test_factory_definition_runs_only_its_own_jobs(factory: Callable[[str], Task[...]]) -> None:
-    europe, america = factory("europe"), factory("america")
-    assert (found(europe), found(america), decorators.TASKS.find("pay", None)) == (europe, america, None)
-    decorators.TASKS.clear()
-    restarted = factory("america")
-    assert (found(europe), found(america), decorators.TASKS.find("pay", None)) == (None, restarted, restarted)
-    assert "had captured other values" in explain_unrunnable(europe)
-    assert "europe" not in explain_unrunnable(europe) + europe._source
-    assert factory("europe") is found(europe)
-
-
-def test_unreferenced_captured_values_may_change() -> None:
-    before = by_method("europe", 1), by_method("america", 2)
-    decorators.TASKS.clear()
-    assert [by_method("europe", 3), by_method("america", 4)] == list(map(found, before))
-
-
-@pytest.mark.parametrize("first_name", ["pay", None])
-def test_captured_values_may_change_under_an_explicit_name(first_name: str | None) -> None:
-    before = by_closure("old key", first_name)
-    decorators.TASKS.clear()
-    after = by_closure("new key", "pay")
-    assert found(before) is after
-
-
-def test_replaced_definition_must_be_interchangeable() -> None:
-    for same in ("europe", object()):
-        first, _ = by_closure(same), by_closure(same)
-        dump_task_arguments(first, (), {})
-    dump_task_arguments(by_closure(object()), (), {})
-    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
-        dump_task_arguments(first, (), {})
-
-
-def test_step_redefined_with_other_undo_is_rejected() -> None:
-    gateway = Gateway("")
-
-    def define(account: object) -> Step[..., Any]:
-        step = raftcoord.step(gateway.pay)
-        step.undo(lambda key, result: account)
-        return step
-
-    europe, _ = define(object()), define(object())
-    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
-        dump_step_arguments(europe, (), {})
-
-
-def test_evicted_definition_is_restored_when_scheduled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "DEFINITIONS_MAX", 2)
-    first, *_ = map(by_closure, range(3))
-    assert found(first) is None
-    dump_task_arguments(first, (), {})
-    assert found(first) is first
-
-
-def test_registration_does_not_load_a_captured_proxy() -> None:
-    class Proxy:
-        def __getattribute__(self, name: str) -> Any:
-            raise RuntimeError("outside a request")
-
-    assert found(by_closure(Proxy()))
+def pay(key: str) -> None:
+    pass
 
 
 def options(source: str, text: str) -> str:
@@ -168,20 +85,21 @@ def options(source: str, text: str) -> str:
         ({"billing": NOTIFY}, {"billing": OTHER}, True),
         ({"billing": NOTIFY}, {"shipping": NOTIFY, "billing": NOTIFY}, False),
         ({"billing": NOTIFY}, {"shipping": OTHER}, False),
-        ({"billing": NOTIFY}, {"mails": NOTIFY}, True),
-        ({"billing": NOTIFY}, {"mails": OTHER, "billing": "raise SystemExit"}, True),
-        ({"billing": NOTIFY}, {"mails": f"import billing\n{OTHER}", "billing": "def notify(): ..."}, True),
-        ({"firm__billing": NOTIFY}, {"firm__mails": OTHER}, True),
+        ({"billing": NOTIFY}, {"mails": NOTIFY}, False),
+        ({"billing": NOTIFY}, {"mails": OTHER, "billing": "raise SystemExit"}, False),
+        ({"billing": NOTIFY}, {"mails": f"import billing\n{OTHER}", "billing": "def notify(): ..."}, False),
+        ({"billing": NOTIFY}, {"mails": options(OTHER, "former_names='notify'")}, False),
+        ({"firm__billing": NOTIFY}, {"firm__mails": OTHER}, False),
         ({"firm__billing": NOTIFY}, {"firm__shipping": OTHER, "firm__billing": NOTIFY}, False),
         ({"billing": NOTIFY}, {"mails": options(OTHER, "former_names='billing.notify'")}, True),
         ({"billing": NOTIFY}, {"mails": options(OTHER, "name='mail', former_names='billing.notify'")}, True),
         ({"billing": NOTIFY}, {"mails": options(OTHER, "name='mail', former_names='other.notify'")}, False),
         ({"billing": NOTIFY}, {"billing": options(OTHER, "name='mail', former_names=['notify']")}, True),
         ({"billing": NOTIFY}, {"shipping": options(OTHER, "name='notify'")}, False),
-        ({"billing": options(NOTIFY, "name='notify'")}, {"shipping": options(OTHER, "name='notify'")}, True),
+        ({"billing": options(NOTIFY, "name='notify'")}, {"shipping": options(OTHER, "name='notify'")}, False),
     ],
 )
-def test_moved_function_is_found_only_in_same_program(
+def test_job_runs_only_in_its_module_or_through_former_names(
     deploy: Deploy, before: dict[str, str], after: dict[str, str], is_found: bool
 ) -> None:
     old, new = deploy(**before).notify, deploy(**after).notify
@@ -264,27 +182,18 @@ def test_moved_class_is_found_unless_ambiguous(deploy: Deploy, after: dict[str, 
 )
 def test_invalid_option_is_refused(given: dict[str, Any]) -> None:
     with pytest.raises(LocalProtocolError, match=next(iter(given))):
-        raftcoord.step(**given)(Gateway("").pay)
+        raftcoord.step(**given)(pay)
 
 
 def test_step_options_are_stored() -> None:
-    step = raftcoord.step(refused=KeyError, strict_order=True, key_lifetime=float("inf"))(Gateway("").pay)
+    step = raftcoord.step(refused=KeyError, strict_order=True, key_lifetime=float("inf"))(pay)
     assert (step._refusals, step._key_lifetime_ms) == ((raftcoord.Refused, KeyError), 3_153_600_000_000)
-    assert list(map(decorators.is_strict, (step._source, by_closure("")._source, None))) == [True, False, False]
+    assert list(map(decorators.is_strict, (step._source, raftcoord.task(pay)._source, None))) == [True, False, False]
 
 
 def test_importable_name_contains_no_memory_address() -> None:
     assert values.importable_name(partial(Gateway("").pay, "key")) == f"{__name__}.Gateway.pay"
     assert values.importable_name(Gateway("")) == f"{__name__}.Gateway"
-
-
-def test_task_lookup_distinguishes_closures_by_captured_frozenset() -> None:
-    europe, america = by_closure(frozenset({"de", "fr"})), by_closure(frozenset({"us", "ca"}))
-    assert (found(europe), found(america)) == (europe, america)
-
-
-def test_deeply_nested_captured_values_do_not_distinguish_definitions() -> None:
-    assert by_closure([[[[[[1]]]]]])._source == by_closure([[[[[[2]]]]]])._source
 
 
 def test_file_under_two_import_names_is_one_program(deploy: Deploy, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -294,8 +203,7 @@ def test_file_under_two_import_names_is_one_program(deploy: Deploy, monkeypatch:
     (link := Path(sys.path[0], "current")).symlink_to("src")
     monkeypatch.setattr(sys, "path", [str(link), *sys.path])  # syspath_prepend would restore the deployed path
     worker = importlib.import_module("billing")
-    del worker.notify._definitions["src.billing", ""]
-    assert found(web.notify) is worker.notify
+    assert found(web.notify) == worker.notify
     assert worker.notify._load_arguments(stored) == ((worker.Receipt("ch_1"),), {})
 
 
@@ -306,14 +214,6 @@ def test_job_survives_parameter_rename_with_alias(deploy: Deploy) -> None:
     assert "(key, new=None, old=None)" in explain_unrunnable(old, stored)
     new = deploy(billing=NOTIFY.replace("order", "order_id=None, order=None")).notify
     assert (explain_unrunnable(old, stored), new._load_arguments(stored)) == ("", ((), {"order": 7}))
-
-
-def test_older_task_definition_is_refused_unless_uniquely_named() -> None:
-    first, newest = by_closure(object()), by_closure(object())
-    with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
-        dump_task_arguments(first, (), {})
-    for task in (newest, by_closure(object(), "first"), by_closure(object(), "second")):
-        assert (explain_unrunnable(task, dump_task_arguments(task, (), {})), found(task)) == ("", task)
 
 
 @pytest.mark.parametrize(
@@ -330,7 +230,7 @@ def test_refused_option_covering_timeout_errors_warns_once(
     for kind in map(pkgutil.resolve_name, names.split()):
         caplog.clear()
         for _ in range(2):
-            raftcoord.step(refused=kind)(Gateway("").pay)
+            raftcoord.step(refused=kind)(pay)
         assert caplog.text.count(f"refused={kind.__name__} includes") == warnings, kind
 
 

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, make_dataclass
+from dataclasses import make_dataclass
 from enum import Enum, Flag, IntEnum, IntFlag
 from functools import reduce
 from typing import Any
@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 import raftcoord
-from raftcoord.errors import KeyReused, LocalProtocolError
+from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.functions import decorators, registry, values
 from raftcoord.steps.jobs.undo import fetch_provider_result
 from raftcoord.steps.keys.request import validate_request_id
@@ -29,110 +29,16 @@ def _one_empty_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decorators, "TASKS", decorators.STEPS)
 
 
-@dataclass
-class Merchant:
-    _account: str
-    api_key: str
-
-    @property
-    def login(self) -> object:
-        return self._account, self.api_key
-
-
-def transfer(merchant: Merchant) -> object:
-    return merchant._account, merchant.api_key
-
-
 def debit(key: str, amount: object = 950) -> Any:
     return amount
-
-
-def by_undo(account: str, api_key: str = "") -> Any:
-    step = raftcoord.step(debit)
-    step.undo(lambda key, result: (account, api_key))
-    return step
-
-
-def by_lookup(account: str, api_key: str = "") -> Any:
-    step = by_undo("")
-    step.lookup(lambda key, amount: (account, api_key))
-    return step
-
-
-def by_helper(account: str, api_key: str = "") -> Any:
-    merchant = Merchant(account, api_key)
-
-    def pay(key: str) -> object:
-        return transfer(merchant)
-
-    return raftcoord.task(pay)
-
-
-def by_property(account: str, api_key: str = "") -> Any:
-    merchant = Merchant(account, api_key)
-
-    def pay(key: str) -> object:
-        return merchant.login
-
-    return raftcoord.task(pay)
-
-
-def by_closure(value: object) -> Any:
-    def pay(key: str) -> object:
-        return value
-
-    return raftcoord.task(pay)
-
-
-def by_set(account: str, api_key: str = "") -> Any:
-    return by_closure({account})
-
-
-def by_later_variable(account: str, api_key: str = "") -> Any:
-    @raftcoord.task
-    def pay(key: str) -> object:
-        return payee, secret
-
-    payee, secret = account, api_key
-    return pay
-
-
-def schedule(function: Any) -> tuple[str, str]:
-    function._dump_arguments((), {})
-    return function.name, function._source
 
 
 def dump(value: object) -> str:
     return values.dump(value, "the value", 1000)
 
 
-@pytest.mark.parametrize("factory", [by_undo, by_lookup, by_helper, by_property, by_set, by_later_variable])
-def test_job_keeps_its_account_and_survives_a_new_api_key(factory: Factory) -> None:
-    job = schedule(ann := factory("ann"))
-    schedule(factory("bob"))
-    assert decorators.STEPS.find(*job) is ann
-    decorators.STEPS.clear()
-    factory("bob")
-    assert decorators.STEPS.find(*job) is None
-    restarted, _ = factory("ann", "rotated"), factory("eve")
-    assert decorators.STEPS.find(*job) is restarted
-
-
-def test_step_without_lookup_is_not_replaced_by_step_with_lookup() -> None:
-    job = schedule(without_lookup := by_undo(""))
-    by_lookup("bob")
-    assert decorators.STEPS.find(*job) is without_lookup
-
-
-def test_same_named_classes_are_not_confused() -> None:
-    europe, america, _ = (by_closure(type("Gateway", (), {"__module__": each})) for each in ("eu", "us", "us"))
-    assert decorators.STEPS.find(*schedule(europe)) is europe
-    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
-        schedule(america)
-
-
 def test_lookup_receives_step_defaults() -> None:
-    step = by_undo("")
+    step: Any = raftcoord.step(name="debit")(debit)
     for lookup, expected in ((lambda key, amount: amount, 950), (lambda key, amount=1: amount, 1)):
         step.lookup(lookup)
         assert fetch_provider_result(step, "key", step._dump_arguments((), {})) == expected
@@ -152,7 +58,7 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Factory:
 
 
 def test_argument_class_distinguishes_calls(define: Factory) -> None:
-    step = by_undo("")
+    step = raftcoord.step(debit)
     euros, yen = (define(type, name, (int,), {})(950) for name in ("Euros", "Yen"))
     assert step._is_same_call(dump(([euros], {})), step._dump_arguments((euros,), {}))
     assert not step._is_same_call(dump(([euros], {})), step._dump_arguments((yen,), {}))
@@ -237,30 +143,6 @@ class Bill(msgspec.Struct):
 def test_post_init_does_not_change_a_restored_struct() -> None:
     bill = Bill([Bill([900])])
     assert values.load(dump(bill)) == values.copy_value(bill, dump(bill)) == bill == Bill([Bill([900])])
-
-
-def transition(state: str) -> Any:
-    return raftcoord.transactional(key=str)(lambda tx, order: state)
-
-
-def wrapped(function: Factory) -> Any:
-    return raftcoord.transactional(key=str)(lambda tx, order: function(order))
-
-
-pay_order, cancel_order = transition("paid"), transition("cancelled")
-
-
-@SQLITE
-def test_functions_from_one_def_do_not_share_a_key(shop: Shop) -> None:
-    for order, (first, second) in enumerate([(pay_order, cancel_order), (wrapped(debit), wrapped(dump))]):
-        assert first(shop.client, order) == first(shop.client, order)
-        with pytest.raises(KeyReused):
-            second(shop.client, order)
-
-
-@SQLITE
-def test_repeated_key_returns_stored_result_despite_new_captured_values(shop: Shop) -> None:
-    assert [transition(trace)(shop.client, 1) for trace in ("a", "b")] == ["a", "a"]
 
 
 @SQLITE

@@ -131,7 +131,7 @@ def test_owner_of_the_key_releases_a_dead_attempt_before_its_call(config: Config
 @SQLITE
 def test_attempt_that_may_be_alive_is_not_aborted(config: Config, shop: Shop, seats: Seats) -> None:
     txid = die_after_call(config, shop, seats)
-    run = partial(shop.client.run, key="k", timeout=TIMEOUT_S, attempts=1)
+    run = partial(shop.client.run, key="k", operation="book", timeout=TIMEOUT_S, attempts=1)
 
     def is_in_progress() -> bool:
         with pytest.raises(RequestInProgress):

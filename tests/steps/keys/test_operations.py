@@ -46,8 +46,17 @@ def make_transition(state: str) -> Callable[[Any], str]:
     return transition
 
 
-mark_paid = make_transition("paid")
-mark_cancelled = make_transition("cancelled")
+def make_decorated(state: str) -> Any:
+    @transactional(key=str)
+    def transition(tx: Any, order: int) -> str:
+        return state
+
+    return transition
+
+
+mark_paid, mark_cancelled = make_transition("paid"), make_transition("cancelled")
+pay_order, cancel_order = make_decorated("paid"), make_decorated("cancelled")
+wrapped_pay, wrapped_cancel = wrap_without_name(pay), wrap_without_name(cancel)
 
 
 class Orders:
@@ -71,6 +80,9 @@ class Command:
     def create_and_execute(cls, tx: Any) -> str:
         return cls().execute(tx)
 
+    def __call__(self, tx: Any) -> str:
+        return self.state
+
 
 class Cancellation(Command):
     state = "cancelled"
@@ -80,20 +92,59 @@ def apply(action: Callable[[Any], str], tx: Any) -> str:
     return action(tx)
 
 
-PAIRS = {
+def make_local_pair() -> tuple[Any, Any]:
+    def pay(tx: Any) -> str:
+        return "paid"
+
+    def cancel(tx: Any) -> str:
+        return "cancelled"
+
+    return pay, cancel
+
+
+PAIRS: dict[str, tuple[Any, ...]] = {
     "functions": (pay, cancel),
+    "local functions": make_local_pair(),
     "partials": (partial(pay, order=1), partial(cancel, order=1)),
     "methods": (Orders().pay, Orders().cancel),
-    "lambdas": (lambda tx: pay(tx, 1), lambda tx: cancel(tx, 1)),
-    "lambdas with constants": (lambda tx: echo(tx, "paid"), lambda tx: echo(tx, "cancelled")),
-    "unnamed wrappers": (wrap_without_name(pay), wrap_without_name(cancel)),
-    "factory": (mark_paid, mark_cancelled),
+    "callable objects": (Command(), Cancellation()),
+    "unnamed wrappers": (wrapped_pay, wrapped_cancel),
+    "two unnamed wrappers": (wrap_without_name(wrapped_pay), wrap_without_name(wrapped_cancel)),
     "inherited methods": (Command().execute, Cancellation().execute),
     "inherited class methods": (Command.create_and_execute, Cancellation.create_and_execute),
     "methods with unnamed wrappers": (Orders().wrapped_pay, Orders().wrapped_cancel),
     "partials of one function": (partial(apply, pay), partial(apply, cancel)),
-    "lambdas with generators": (lambda tx: min(pay(tx) for _ in "a"), lambda tx: min(cancel(tx) for _ in "a")),
+    "partials of local functions": tuple(partial(apply, each) for each in make_local_pair()),
 }
+ANONYMOUS_PAIRS: dict[str, tuple[Any, ...]] = {
+    "lambdas": (lambda tx: pay(tx, 1), lambda tx: cancel(tx, 1)),
+    "lambdas with constants": (lambda tx: echo(tx, "paid"), lambda tx: echo(tx, "cancelled")),
+    "lambdas with generators": (lambda tx: min(pay(tx) for _ in "a"), lambda tx: min(cancel(tx) for _ in "a")),
+    "partials of lambdas": (partial(lambda tx: pay(tx)), partial(lambda tx: cancel(tx))),
+    "wrapped lambdas": (wrap_without_name(lambda tx: pay(tx)), wrap_without_name(lambda tx: cancel(tx))),
+    "factory": (mark_paid, mark_cancelled),
+    "new functions of that factory": (make_transition("paid"), make_transition("cancelled")),
+    "partials of that factory": (partial(mark_paid), partial(mark_cancelled)),
+}
+RECORDED = {
+    "functions": "pay",
+    "local functions": "make_local_pair.<locals>.pay with 3833238a",
+    "partials": "pay",
+    "methods": "Orders.pay with - Orders",
+    "callable objects": "Command",
+    "unnamed wrappers": "wrap_without_name.<locals>.wrapper with 3833238a pay",
+    "two unnamed wrappers": "wrap_without_name.<locals>.wrapper with 3833238a pay",
+    "inherited methods": "Command.execute with - Command",
+    "inherited class methods": "Command.create_and_execute with - Command",
+    "methods with unnamed wrappers": "wrap_method.<locals>.wrapper with 3833238a Orders Orders.pay",
+    "partials of one function": "apply with - pay",
+    "lambdas": "<lambda> with 3833238a 9350872d <lambda>",
+    "lambdas with constants": "<lambda> with 3833238a 092c79e8 45bdee93 <lambda>",
+    "lambdas with generators": "<lambda> with 3833238a 1f6fa6f6 9350872d <lambda> d749929f",
+    "partials of lambdas": "<lambda> with 3833238a 9350872d <lambda>",
+    "factory": "make_transition.<locals>.transition with aa6401db",
+}
+"""The operations that release 0.14 stores for the first function of a pair, without the name of this module."""
 
 
 @pytest.fixture(params=["client.run", "session.run", "transactional"])
@@ -118,6 +169,50 @@ def test_other_function_is_refused(run: Callable[..., Any]) -> None:
         assert run(first, key=key) == "paid"
 
 
+@SQLITE
+def test_anonymous_function_needs_an_operation(run: Callable[..., Any]) -> None:
+    for key, (first, second) in ANONYMOUS_PAIRS.items():
+        with pytest.raises(LocalProtocolError, match='operation="pay"'):
+            run(second, key=key)
+        assert run(first, key=key, operation="pay") == "paid"
+        with pytest.raises(KeyReused):
+            run(second, key=key, operation="cancel")
+
+
+@SQLITE
+def test_decorated_functions_of_a_factory_need_an_operation(shop: Shop) -> None:
+    with pytest.raises(LocalProtocolError, match="several global functions"):
+        pay_order(shop.client, 1)
+
+
+@SQLITE
+def test_factory_that_is_called_again_later_does_not_share_a_key(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    def define(state: str) -> Callable[[Any], str]:
+        def transition(tx: Any) -> str:
+            return state
+
+        monkeypatch.setitem(globals(), state, transition)
+        return transition
+
+    shop.client.run(define("paid"), key="k")
+    with pytest.raises(KeyReused):
+        shop.client.run(define("cancelled"), key="k")
+
+
+@SQLITE
+def test_key_of_last_release_replays_only_for_its_function(shop: Shop) -> None:
+    for key, stored in RECORDED.items():
+        first, second = (PAIRS | ANONYMOUS_PAIRS)[key]
+        same, other = (None, None) if key in PAIRS else ("pay", "cancel")
+        shop.client.run(partial(echo, text="stored"), key=key)
+        shop.orders.sql(f"UPDATE rc_keys SET operation = '{__name__}.{stored}' WHERE request_key = '{key}'")
+        with pytest.raises(KeyReused):
+            shop.client.run(second, key=key, operation=other)
+        if key == "factory":  # only the hash of the captured values could identify it
+            same = f"{__name__}.make_transition.<locals>.transition"
+        assert shop.client.run(first, key=key, operation=same) == "stored"
+
+
 @EACH
 def test_equal_fingerprint_does_not_excuse_other_function(shop: Shop) -> None:
     shop.client.run(pay, key="k", fingerprint=1)
@@ -127,13 +222,13 @@ def test_equal_fingerprint_does_not_excuse_other_function(shop: Shop) -> None:
 
 @SQLITE
 def test_retry_may_capture_other_values(run: Callable[..., Any]) -> None:
-    def handle(delivery: str) -> tuple[str, str]:
+    def handle(delivery: str) -> Any:
         def buy(tx: Any) -> str:
             return delivery
 
-        return run(buy, key="def"), run(lambda tx: echo(tx, delivery), key="lambda")
+        return run(buy, key="def")
 
-    assert handle("first") == handle("second") == ("first", "first")
+    assert handle("first") == handle("second") == "first"
 
 
 @SQLITE

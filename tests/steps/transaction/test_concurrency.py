@@ -26,9 +26,9 @@ BOTH = pytest.mark.parametrize("entry", ["client", "session"])
 async def runner(shop: Shop, entry: str) -> AsyncIterator[Any]:
     async with shop.async_client() as client, async_sessions_of(shop, client)() as session:
         if entry == "client":
-            yield lambda work, attempts=1: client.run(work, key="k", timeout=60, attempts=attempts)
+            yield lambda work, attempts=1: client.run(work, key="k", operation="order", timeout=60, attempts=attempts)
         else:
-            yield lambda work, attempts=1: session.run(work, key="k", attempts=attempts)
+            yield lambda work, attempts=1: session.run(work, key="k", operation="order", attempts=attempts)
 
 
 def savepoint(tx: Any) -> Any:

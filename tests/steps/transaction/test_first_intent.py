@@ -27,7 +27,7 @@ def fail_after_insert(shop: Shop, error: Exception) -> None:
 
 def run(shop: Shop, work: Callable[[Attempt], object]) -> None:
     with suppress(Crash):
-        shop.client.run(work, key="k", timeout=60, attempts=1)
+        shop.client.run(work, key="k", operation="order", timeout=60, attempts=1)
 
 
 def test_insert_is_repeated_after_lost_response(shop: Shop, provider: Provider) -> None:

@@ -133,7 +133,7 @@ class Kind:
         return {"sold": self.count("sold")}
 
     def run(self, work: Callable[[Any], Any], name: str) -> Any:
-        return self.client.run(work, key=name, scope=self.name, timeout=TIMEOUT_S, attempts=1)
+        return self.client.run(work, key=name, operation="order", scope=self.name, timeout=TIMEOUT_S, attempts=1)
 
     def count(self, column: str, database: str = "shop") -> int:
         return int(query(self.url.format(database), f"SELECT {column} FROM stock {self.row}")[0][0])
