@@ -22,5 +22,5 @@ if __name__ == "__main__":
             print(f"NOT TESTED: {kind.name}: {missing} is not installed")
             continue
         with tempfile.TemporaryDirectory() as made, running(kind, Path(made)) as broker:
-            target = broker.url.removesuffix(f"/{broker.topic}")
+            target = broker.url.partition("#")[0].removesuffix(f"/{broker.topic}")
             subprocess.run([RAFTCOORD, "bench", "outbox", "--to", target, *others], check=True)

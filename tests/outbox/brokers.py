@@ -296,7 +296,7 @@ class Kafka(Broker):
 
     @property
     def url(self) -> str:
-        return f"kafka://127.0.0.1:{self.port}/{self.topic}"
+        return f"kafka://127.0.0.1:{self.port}/{self.topic}#check_durability=false"  # it has one replica
 
     def command(self) -> tuple[list[str], dict[str, str]]:
         return ["java", "-Xmx400m", "-cp", f"{KAFKA_LIBS}/*", "kafka.Kafka", str(self._file)], {}

@@ -154,7 +154,7 @@ def test_kafka_handles_missing_topic_and_large_batch(start: Start) -> None:
     broker = start(Kafka, "--override", "message.max.bytes=5000")
     broker.topic = "later"
     with closing(
-        broker_for(f"{broker.url}?delivery.timeout.ms=5000&linger.ms=20&partitioner=murmur2_random")
+        broker_for(broker.url.replace("#", "?delivery.timeout.ms=5000&linger.ms=20&partitioner=murmur2_random#"))
     ) as adapter:
         with pytest.raises(NotDelivered, match="there is no topic 'later': create it"):
             adapter.send(message())

@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
+from raftcoord.admin.doctor.named_servers import check_target
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import NotDelivered
 from raftcoord.outbox.adapters import Webhook, broker_for
+from raftcoord.outbox.targets.rabbitmq import _INVALID_ARGUMENTS, RabbitMqExchange
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.principals import Principal
-from tests.outbox.brokers import Nats, Redis, Start
+from tests.outbox.brokers import Nats, RabbitMq, Redis, Start
 from tests.outbox.targets import message
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
@@ -104,18 +106,11 @@ def test_redis_user_needs_config_get_unless_risk_is_accepted(start: Start) -> No
     assert len(broker.messages()) == 2
 
 
-@pytest.mark.parametrize("scheme", ["redis", "nats"])
+@pytest.mark.parametrize("scheme", ["redis", "nats", "kafka", "amqp"])
 @pytest.mark.parametrize("rest", ["?check_durability=false", "#check_durability=no"])
 def test_other_spelling_of_option_is_refused(scheme: str, rest: str) -> None:
     with pytest.raises(ConfigError, match=ACCEPT):
         broker_for(f"{scheme}://127.0.0.1:{CLOSED_PORT}{rest}")
-
-
-@pytest.mark.parametrize("scheme", ["kafka", "amqp"])
-@pytest.mark.parametrize("rest", ["?check_durability=false", ACCEPT])
-def test_option_is_refused_for_broker_without_check(scheme: str, rest: str) -> None:
-    with pytest.raises(ConfigError, match="remove check_durability"):
-        broker_for(f"{scheme}://127.0.0.1:{CLOSED_PORT}/{rest}")
 
 
 def test_option_is_refused_for_webhook() -> None:
@@ -190,9 +185,64 @@ def test_nats_duplicate_without_sequence_is_not_delivered(start: Start) -> None:
         asyncio.run(broker._with_stream(send_twice))
 
 
+def test_kafka_topic_with_one_replica_gets_no_message_until_risk_is_accepted() -> None:
+    url = "kafka:///orders?test.mock.num.brokers=1&allow.auto.create.topics=true"
+    with closing(broker_for(url)) as adapter:
+        assert "the topic 'orders' has one replica" in refusal(adapter)
+        with pytest.raises(NotDelivered, match="one replica"):
+            adapter.check("orders")
+    with closing(broker_for(url + ACCEPT)) as adapter:
+        adapter.send(message())
+        adapter.check("orders")
+
+
+@pytest.mark.nightly
+def test_only_transient_rabbitmq_queue_gets_no_message(start: Start) -> None:
+    broker = start(RabbitMq)
+    limits = {"x-message-ttl": 600_000, "x-dead-letter-exchange": "dead"}
+    queues: dict[str, dict[str, Any]] = {
+        "plain": {},
+        "limited": {"arguments": limits},
+        "automatic": {"auto_delete": True},
+        "durable": {"durable": True},
+        "durable-limited": {"durable": True, "arguments": limits},
+        "quorum": {"durable": True, "arguments": {"x-queue-type": "quorum", "x-delivery-limit": 5}},
+    }
+
+    def count_messages(name: str) -> int:
+        """Declare the queue. That fails if it exists with other properties."""
+        queue = asyncio.run(broker._with_channel(lambda channel: channel.declare_queue(name, **queues[name])))
+        return int(queue.declaration_result.message_count)
+
+    for name, options in queues.items():
+        url = f"{broker.url}?routing_key={name}"
+        with closing(broker_for(url)) as adapter:
+            assert f"no queue {name!r}" in refusal(adapter)
+            count_messages(name)
+            if options.get("durable"):
+                adapter.send(message())
+                continue
+            assert f"the queue {name!r} is not durable" in refusal(adapter)
+        assert count_messages(name) == 0
+        assert "is not durable" in check_target("orders", url, "topic")[0].what
+        with closing(broker_for(url + ACCEPT)) as adapter:
+            adapter.send(message())
+
+    with closing(RabbitMqExchange(broker.url)) as adapter:  # as if the queue had been deleted during the check
+        adapter.check("orders")
+        adapter._loop.run(adapter._declare_queue("missing", arguments=_INVALID_ARGUMENTS))
+        with pytest.raises(NotDelivered, match="no queue 'missing'"):
+            adapter.check("missing")
+
+    broker.control("set_permissions", "guest", "^$", ".*", "^$")
+    with closing(broker_for(broker.url)) as adapter:
+        adapter.send(message())
+    assert "needs the configure permission" in check_target("orders", broker.url, "topic")[0].what
+
+
 def test_kafka_topic_is_created_only_on_request() -> None:
     """librdkafka's mock broker creates missing topics, as Kafka does by default."""
-    url = "kafka:///ordres?test.mock.num.brokers=1"
+    url = "kafka:///ordres?test.mock.num.brokers=3"
     with closing(broker_for(f"{url}&delivery.timeout.ms=1500")) as adapter:
         assert "there is no topic 'ordres': create it" in refusal(adapter)
     with closing(broker_for(f"{url}&allow.auto.create.topics=true")) as adapter:

@@ -239,7 +239,7 @@ def test_database_disconnect_cancels_queued_kafka_sends(url: str, caplog: pytest
     write(url, "ab")
     proxy, adapter = (
         Proxy(urlsplit(url).port or 0),
-        KafkaTopic(f"kafka://127.0.0.1:{CLOSED_PORT}?delivery.timeout.ms=0"),
+        KafkaTopic(f"kafka://127.0.0.1:{CLOSED_PORT}?delivery.timeout.ms=0#check_durability=false"),
     )
     with relaying(behind(proxy, url), adapter), closing(proxy):
         until(lambda: len(adapter._producer) == 2)

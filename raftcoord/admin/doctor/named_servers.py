@@ -38,4 +38,4 @@ def check_target(topic: str, url: str, subject: str) -> list[Row]:
             broker.check(topic)
     except (ConfigError, NotDelivered) as error:
         return [Row(subject, "target", Severity.ERROR, f"a relay would send nothing: {error}")]
-    return [Row(subject, "target", Severity.OK, "the relay's checks pass; the right to publish was not checked")]
+    return [Row(subject, "target", Severity.OK, f"the relay's checks pass; not checked: {broker.unchecked}")]

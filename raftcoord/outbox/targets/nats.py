@@ -57,7 +57,7 @@ class NatsSubject(common.AsyncAdapter):
         except ImportError:
             raise common.missing_client_error(self._broker, "nats-py") from None
         self._nats: Any = nats
-        parts = BrokerUrl(url, self._broker, path_has_at=True, can_check_durability=True)
+        parts = BrokerUrl(url, self._broker, path_has_at=True)
         parts.drop_unknown_options((*_KEY_FILES, *_TLS_FILES))
         self._subject = unquote(parts.path.strip("/"))
         if {"*", ">"} & set(self._subject.split(".")) or any(map(str.isspace, self._subject)):

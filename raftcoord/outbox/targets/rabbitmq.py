@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from raftcoord.databases.error_descriptions import mark_quoted
 from raftcoord.errors import ConfigError
-from raftcoord.outbox.interface import NotDelivered
+from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.targets import common
-from raftcoord.outbox.targets.urls import BrokerUrl
+from raftcoord.outbox.targets.urls import HOW_TO_ACCEPT_RISK, BrokerUrl
 
 _OPTIONS: Final = (
     "exchange",
@@ -30,6 +30,10 @@ _CONFIRM_POLL_S: Final = 1.0
 """Seconds between connection checks while waiting for publisher confirms."""
 _RECONNECT_AFTER_NACK_S: Final = 2.0
 """Seconds to wait before reconnecting after RabbitMQ has nacked a message."""
+_QUEUE_CHECK_INTERVAL_S: Final = 600.0
+"""Seconds between checks of a queue on one connection. RabbitMQ logs two channel errors for each."""
+_INVALID_ARGUMENTS: Final = {"x-expires": -1}
+"""RabbitMQ refuses to create a queue with these arguments."""
 _TOO_LARGE_PATTERN: Final = re.compile(r"is larger than (?:configured )?max size ([0-9]+)")
 
 
@@ -45,9 +49,11 @@ class RabbitMqExchange(common.AsyncAdapter):
     def __init__(self, url: str) -> None:
         try:
             import aio_pika
+            import aiormq
         except ImportError:
             raise common.missing_client_error(self._broker, "aio-pika") from None
         self._pika: Any = aio_pika
+        self._errors: Any = aiormq.exceptions
         self._url = BrokerUrl(url, self._broker, path_has_at=True)
         if self._url.scheme != "amqps":
             self._url.refuse_tls_options(_TLS_OPTIONS, "begin the URL with amqps://")
@@ -70,6 +76,8 @@ class RabbitMqExchange(common.AsyncAdapter):
         the original publish.
         """
         self._renew_at = math.inf
+        self._next_queue_checks: dict[str, float] = {}
+        """The loop's time at which each queue must be checked again."""
         self._body_bytes_max = math.inf
         """The server's max_message_size, which it reports only in an error."""
         super().__init__()
@@ -104,11 +112,51 @@ class RabbitMqExchange(common.AsyncAdapter):
 
     async def _check(self, topic: str) -> None:
         await self._connect()
+        await self._check_queue(self._routing_key or topic)
+
+    async def _check_queue(self, name: str) -> None:
+        """Raise NotDelivered if the queue is missing, and TargetBusy if it is transient.
+
+        AMQP cannot read a queue's properties. But RabbitMQ compares a declaration with the queue: first ``durable``,
+        then ``auto_delete``, then the arguments. Two transient declarations that differ only in ``auto_delete``
+        therefore get the same refusal, unless the queue is transient.
+        """
+        now = asyncio.get_running_loop().time()
+        if self._exchange_name:
+            self.unchecked = "the right to publish, and the queues behind the exchange"
+        if self._exchange_name or not self._url.check_durability or now < self._next_queue_checks.get(name, now):
+            return
+        passive = await self._declare_queue(name, passive=True)
+        if isinstance(passive, self._errors.ChannelNotFoundEntity):
+            raise NotDelivered(f"RabbitMQ has no queue {name!r}: declare it")
+        first = await self._declare_queue(name, auto_delete=False, arguments=_INVALID_ARGUMENTS)
+        second = await self._declare_queue(name, auto_delete=True, arguments=_INVALID_ARGUMENTS)
+        is_exclusive = isinstance(passive, self._errors.ChannelLockedResource)
+        if is_exclusive or str(first) != str(second):
+            raise TargetBusy(
+                f"RabbitMQ can lose acknowledged messages (the queue {name!r} is not durable). Deleting a queue "
+                "deletes its messages, so first let its consumers finish. Then declare it again as a quorum queue. On "
+                f"a laptop, {HOW_TO_ACCEPT_RISK} to accept the risk"
+            )
+        if isinstance(first, self._errors.ChannelAccessRefused):
+            self.unchecked = "the right to publish, and the queue's durability, which needs the configure permission"
+        self._next_queue_checks[name] = now + _QUEUE_CHECK_INTERVAL_S
+
+    async def _declare_queue(self, name: str, **options: Any) -> Exception | None:
+        """Return RabbitMQ's refusal, or None. A refusal closes its channel, so each declaration gets a new one."""
+        channel = await self._connection.channel(publisher_confirms=False)
+        try:
+            await channel.declare_queue(name, **options)
+        except self._errors.ChannelClosed as refusal:
+            return refusal  # type: ignore[no-any-return]
+        await channel.close()
+        return None
 
     async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
         exchange = await self._connect()
         connection, unconfirmed = self._connection.transport.connection, self._unconfirmed
         await _check_unblocked(connection)
+        await self._check_queue(self._routing_key or messages[0].topic)
         positions = {}
         for position, message in enumerate(messages):
             if message.id not in unconfirmed:
@@ -141,6 +189,7 @@ class RabbitMqExchange(common.AsyncAdapter):
                 exchange = separate = await self._open_channel_and_get_exchange()
             await exchange.publish(amqp_message, routing_key=routing_key, mandatory=True)
         except self._pika.exceptions.PublishError:
+            self._next_queue_checks.pop(routing_key, None)
             if self._exchange_name:
                 missing = f"binding from exchange {self._exchange_name!r} to a queue for {routing_key!r}"
             else:
@@ -165,6 +214,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         if self._connection is not None:
             self._close_in_background(self._connection.close())
         self._connection, self._exchange, self._unconfirmed = None, None, {}
+        self._next_queue_checks.clear()
         self._renew_at = math.inf
 
 

@@ -44,7 +44,7 @@ class RedisStream(common.BrokerAdapter):
         self._redis: Any = redis
         # The last three are raised if ``cancel`` closes the connection during a call.
         self._errors = (redis.RedisError, redis.exceptions.RedisClusterException, OSError, ValueError, AttributeError)
-        parts = BrokerUrl(url, "Redis", can_check_durability=True)
+        parts = BrokerUrl(url, "Redis")
         self._service = parts.options.pop("sentinel", "")
         self._sentinel_password = parts.options.pop("sentinel_password", None) if self._service else None
         self._is_tls = parts.scheme == "rediss"

@@ -92,7 +92,7 @@ def bench_outbox(
 
 def _check_broker_url(target: str) -> None:
     """Reject broker URLs that the baseline senders cannot handle, or that name one of the user's topics."""
-    url = BrokerUrl(target, "the broker", can_check_durability=True)
+    url = BrokerUrl(target, "the broker")
     has_topic = url.scheme in ("kafka", "nats") and url.path.strip("/")
     if (
         url.scheme not in SENDERS_BY_SCHEME
@@ -163,7 +163,7 @@ class _OutboxBacklog:
         return time.monotonic() - began
 
     def time_relay_drain(self, target: str, topic: str) -> float:
-        if target.startswith("redis:") and "#" not in target:  # these messages may be lost
+        if target.startswith(("redis:", "kafka:")) and "#" not in target:  # these messages may be lost
             target += NO_DURABILITY_CHECK
         adapter, stop = broker_for(target), threading.Event()
         try:
