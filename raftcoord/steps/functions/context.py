@@ -10,6 +10,11 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.functions import orm_sessions, values
 
 _SYNC_ONLY_ADVICE: Final = "pass plain functions to job_context"
+CHANGED_PATH_MESSAGE: Final = (
+    "the step or task was refused, because its connection's search_path was changed, and a worker would run the job in "
+    "another schema. Restore the path in the worker with raftcoord.job_context. If it is always the same, set it when "
+    "you connect instead, with options=-csearch_path=NAME. Nothing was called or scheduled"
+)
 
 
 class _ContextHook(NamedTuple):

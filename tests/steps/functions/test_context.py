@@ -5,6 +5,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from unittest import mock
 
+import psycopg
 import pytest
 
 import raftcoord
@@ -73,22 +74,26 @@ def test_job_context_hook_cannot_suppress_task_exception(shop: Shop, provider: P
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_changed_search_path_warns_without_hook(shop: Shop, provider: Provider) -> None:
+def test_changed_search_path_is_refused_without_hook(shop: Shop, provider: Provider) -> None:
     with shop.client.transaction(timeout=60) as tx:
-        shop.spend(tx).execute("SET search_path = tenant")
+        connection = shop.spend(tx)
+        connection.execute("SET search_path = tenant")
         tx.after_commit(confirm, 1)
         HOOKS.clear()
-        with pytest.warns(RuntimeWarning, match="search_path"):
-            tx.after_commit(confirm, 2)
-        with pytest.warns(RuntimeWarning, match="search_path"):
+        for _ in range(20):
+            with pytest.raises(raftcoord.LocalProtocolError, match="job_context"):
+                tx.after_commit(confirm, 2)
+        with pytest.raises(raftcoord.LocalProtocolError, match="job_context"):
             tx.step(charge, "visa", 1)
+        assert connection.execute("SHOW search_path").fetchone() == ("tenant",)
+        connection.execute("RESET search_path")
+        tx.after_commit(confirm, 3)
+    assert (shop.run_worker(), sorted(provider.mails.values()), provider.paid) == ([], [1, 3], [])
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_search_path_is_not_read_for_every_job(shop: Shop) -> None:
+def test_search_path_of_new_connections_needs_no_hook(shop: Shop, provider: Provider) -> None:
     HOOKS.clear()
-    with shop.client.transaction(timeout=60) as tx:
-        shop.spend(tx).execute("SET search_path = tenant")
-        with pytest.warns(RuntimeWarning, match="search_path") as caught:
-            list(map(tx.after_commit, [confirm] * 40, range(40)))
-    assert len(caught) < 30
+    with psycopg.connect(shop.orders.url, options="-csearch_path=tenant") as db:
+        shop.client.run(lambda tx: (tx.enlist(db, "orders"), tx.after_commit(confirm, tx.step(charge, "visa", 1))))
+    assert (shop.run_worker(), len(provider.mails)) == ([], 1)
