@@ -35,7 +35,7 @@ def submit(lines: list[dict[str, Any]], *options: str, timeout: str = "60") -> R
 
 
 def test_same_command_pays_each_line_once(cluster: OneNodeCluster) -> None:
-    cluster.client().resolve(txid_for("b", CREATED_MS - 1), timeout=60)  # as after the loss of its node
+    cluster.client().resolve(txid_for("b", CREATED_MS - 1), branch="bank-a", timeout=60)  # as if its node died
     lines = [PAY | {"key": "a"}, PAY | {"key": "b", "created_ms": CREATED_MS - 1}]
     for _ in range(2):
         result = submit(lines, "--many", "-o", "json", *TIME)
@@ -51,7 +51,7 @@ def test_txn_commands_find_the_latest_attempt(cluster: OneNodeCluster, command: 
     def find(*options: str) -> str:
         return CliRunner().invoke(main, ["txn", command, "--key", "a", *options]).output
 
-    cluster.client().resolve(txid_for("a", CREATED_MS), timeout=60)
+    cluster.client().resolve(txid_for("a", CREATED_MS), branch="bank-a", timeout=60)
     assert "This abort is temporary" in find(*TIME)
     assert submit([PAY], "--key", "a", *TIME).exit_code == 0
     found = json.loads(find(*TIME, "-o", "json"))

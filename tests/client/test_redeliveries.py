@@ -19,7 +19,7 @@ def count_released_attempts(earlier: int) -> int:
         cluster.serve(Wallet("bank", "sqlite:///bank.db"), "bank")
         client = cluster.client()
         for number in range(earlier):
-            client.resolve(txid_for("rent", created_ms, number), timeout=60)
+            client.resolve(txid_for("rent", created_ms, number), branch="bank-a", timeout=60)
         assert client.submit({"bank": "rent"}, key="rent", created_ms=created_ms, timeout=60)
         return sum("aborted" in row for row in read_rows("sqlite:///bank.db", "raftcoord_branches"))
 

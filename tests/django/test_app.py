@@ -122,3 +122,11 @@ def test_after_commit_works_before_tables_exist(kind: str, tmp_path: Path, reque
 @pytest.mark.parametrize("suite", upstream.SUITES)
 def test_atomic_passes_tests_of_other_projects(suite: str) -> None:
     assert upstream.main([suite]) == 0
+
+
+def test_migrate_creates_no_second_home(tmp_path: Path) -> None:
+    shop = Example(tmp_path)
+    shop.migrate()
+    shop.append("settings", "RAFTCOORD = {'HOME': 'stock'}")
+    with pytest.raises(AssertionError, match="run: raftcoord resource init stock --home"):
+        shop.run("manage.py", "migrate", "--database", "stock")
