@@ -58,7 +58,7 @@ def test_key_is_explained_by_its_latest_attempt(caller: Client) -> None:
 
 def test_key_without_a_binding_needs_its_time(caller: Client) -> None:
     old_ms = wall_ms() - HOUR_MS
-    caller.resolve(txid_for("old", old_ms))
+    caller.resolve(txid_for("old", old_ms), branch="bank-a")
     for missed in (why("old"), CliRunner().invoke(main, ["txn", "show", "--key", "old"])):
         assert missed.exit_code == 2
         assert all(part in missed.stderr for part in ("no submit with", "add --created-ms"))
