@@ -13,7 +13,7 @@ EXPECTED = {
     "django succeeds late": ONCE,
     "flask succeeds late": ONCE,
     "fastapi succeeds late": [409, "credit", "report"],
-    "django fails late": [503],
+    "django fails late": ONCE,
     "fastapi fails late": [409],
     **{name: [] for name in ("task commit", "task rollback", "task autocommit")},
     "login writes": ["WARNING"],
