@@ -244,7 +244,7 @@ class Django(Driver):
             request.work(tx, _execute)
             return HttpResponse()
 
-        urlpatterns.append(path("key", _with_tenant(atomic(key="Idempotency-Key", timeout=60)(view))))
+        urlpatterns.append(path("key", atomic(key="Idempotency-Key", timeout=60)(_with_tenant(view))))
         urlpatterns.append(path("bare", _with_tenant(atomic(timeout=60)(view))))
         self.handler, self.client = WSGIHandler(), client()
 
