@@ -75,7 +75,7 @@ MODULE = """
 import pathlib, raftcoord
 from raftcoord.participants.sqlite import SqliteParticipant
 
-@raftcoord.task(name="test-confirm")
+@raftcoord.task(name="test-confirm", former_names="tests.steps.provider.test-confirm")
 async def confirm(key, order):
     pathlib.Path(order).touch()
 

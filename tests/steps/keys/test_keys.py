@@ -202,19 +202,18 @@ def test_key_belongs_to_one_function(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
-def test_moved_function_keeps_its_keys(shop: Shop) -> None:
-    def run_in(module: str, key: str) -> Any:
+def test_moved_function_keeps_its_keys_only_if_declared(shop: Shop) -> None:
+    def run_in(module: str, operation: str | None = None) -> Any:
         def buy(tx: Any) -> str:
             return module
 
         buy.__module__, buy.__qualname__ = module, "buy"
-        return raftcoord.transactional(key=lambda: key)(buy)(shop.client)
+        return raftcoord.transactional(key=lambda: "k", operation=operation)(buy)(shop.client)
 
-    assert run_in("tests.steps.engines", "moved") == run_in(__name__, "moved")
-    for other in ("tests.steps.shop", "another_service"):  # the first one still defines buy
-        run_in(other, other)
-        with pytest.raises(raftcoord.KeyReused):
-            run_in(__name__, other)
+    first = run_in("tests.steps.engines")
+    with pytest.raises(raftcoord.KeyReused):
+        run_in(__name__)
+    assert run_in(__name__, "tests.steps.engines.buy") == first
 
 
 @SQLITE

@@ -238,7 +238,7 @@ def test_step_is_undone_if_its_result_cannot_be_stored(shop: Shop) -> None:
 
 @SQLITE
 def test_bad_input_is_refused_before_the_provider_is_called(shop: Shop, provider: Provider) -> None:
-    @raftcoord.step
+    @raftcoord.step(name="no_undo")
     def no_undo(key: str) -> None:
         provider.calls.append(key)
 
