@@ -24,7 +24,7 @@ COUNT_WRITES: Final = (
 
 The counters include the statements inside procedures, so a CALL itself is not counted.
 """
-_CHANGES: Final = """SELECT 'rows', coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint
+COUNT_CHANGES: Final = """SELECT 'rows', coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint
     FROM pg_catalog.pg_stat_xact_all_tables
     UNION ALL SELECT 'locks', count(*) FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation
     WHERE l.pid = pg_backend_pid() AND l.locktype = 'relation' AND c.relkind <> 'S'
@@ -43,7 +43,7 @@ def count_writes(dialect: Dialect) -> SqlProgram[int]:
 
 def read_counter(dialect: Dialect) -> SqlProgram[int]:
     """Return a server's count of the session's writes, which is comparable within one transaction."""
-    query = _CHANGES if dialect.name == "postgresql" else COUNT_WRITES
+    query = COUNT_CHANGES if dialect.name == "postgresql" else COUNT_WRITES
     return sum(int(count) for _, count in (yield Statement(query, reads=True)).rows)
 
 

@@ -5,13 +5,14 @@ Each public function is a context manager. ``on_error`` receives the driver's ex
 """
 
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import Any, Final
 
 OnError = Callable[[Exception], None]
 OnStart = Callable[[], None]
+OnAsyncStart = Callable[[], Awaitable[None]]
 
 _SENDING_METHODS: Final = ("execute", "executemany", "callproc", "copy_from", "copy_to", "copy_expert")
 _READING_METHODS: Final = ("nextset", "fetchone", "fetchmany", "fetchall", "close")
@@ -40,6 +41,14 @@ def _report_start(function: Callable[..., Any], on_start: OnStart) -> Callable[.
     return call
 
 
+def report_async_start(function: Callable[..., Awaitable[Any]], on_start: OnAsyncStart) -> Callable[..., Any]:
+    async def call(*arguments: Any, **keywords: Any) -> Any:
+        await on_start()
+        return await function(*arguments, **keywords)
+
+    return call
+
+
 @contextmanager
 def override(connection: Any, methods: dict[str, Callable[..., Any]]) -> Iterator[None]:
     """Replace methods of this one connection."""
@@ -61,6 +70,12 @@ def watch_methods(connection: Any, names: Sequence[str], on_error: OnError) -> A
 def watch_starts(connection: Any, names: Sequence[str], on_start: OnStart) -> AbstractContextManager[None]:
     """Watch the methods through which a driver that is written in Python sends every statement."""
     return override(connection, {name: _report_start(getattr(connection, name), on_start) for name in names})
+
+
+def watch_async_starts(connection: Any, name: str, on_start: OnAsyncStart) -> AbstractContextManager[None]:
+    """Like ``watch_starts``, for one method of an asynchronous driver."""
+    connection = inspect.unwrap(connection)
+    return override(connection, {name: report_async_start(getattr(connection, name), on_start)})
 
 
 def watch_reconnects(connection: Any, on_reconnect: Callable[[], object]) -> AbstractContextManager[None]:

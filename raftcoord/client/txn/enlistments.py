@@ -104,7 +104,8 @@ class Enlistments:
 
     @property
     def sessions(self) -> list[BaseSession]:
-        return [branch.session for branch in self.branches]
+        """The sessions on the application's connections."""
+        return [branch.session for branch in self.branches if not branch.is_internal]
 
     @property
     def names(self) -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
+from raftcoord.databases import error_hooks
 from raftcoord.databases.protocols import NeverSent, Result, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession
 from raftcoord.databases.sqlite import DATABASE
@@ -84,6 +85,12 @@ class AiosqliteSession(AsyncDriverSession):
 
     async def run[T](self, program: SqlProgram[T]) -> T:
         return await self._run_in_thread(lambda: self._inner.run(program))
+
+    def watch_use(self, on_use: error_hooks.OnAsyncStart) -> contextlib.AbstractContextManager[None]:
+        return error_hooks.watch_async_starts(self.connection, "_execute", on_use)
+
+    async def count_writes(self) -> int:
+        return await self._run_in_thread(self._inner.count_writes)
 
     async def clean(self) -> None:
         if _enlisted_sessions.get(id(self.connection), self) is self:

@@ -193,6 +193,10 @@ class _PooledAsyncSession(_PooledSessionBase):
 
     _inner: AsyncDriverSession
 
+    @property
+    def driver_session(self) -> AsyncDriverSession:
+        return self._inner
+
     def fileno(self) -> int:
         """Return the socket descriptor, which timeouts need. Only psycopg exposes it publicly."""
         connection = self.connection

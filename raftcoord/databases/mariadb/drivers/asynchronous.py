@@ -3,10 +3,11 @@
 import asyncio
 import contextlib
 import secrets
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import cache
 from typing import Any
 
+from raftcoord.databases import error_hooks
 from raftcoord.databases.mariadb import results
 from raftcoord.databases.mariadb.drivers.base import PROBE_TIMEOUT_S, MariaDbBase, error_code, translate_error
 from raftcoord.databases.protocols import ConnectionLost, Result, Statement
@@ -28,6 +29,9 @@ class _AsyncSession(MariaDbBase, AsyncDriverSession):
                 return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
         except Exception as error:
             raise translate_error(error, error_code(error), self._title) from error
+
+    def watch_use(self, on_use: error_hooks.OnAsyncStart) -> AbstractContextManager[None]:
+        return error_hooks.watch_async_starts(self.connection, "_execute_command", on_use)
 
     async def enter(self) -> None:
         self._suspend_autocommit()
@@ -51,7 +55,7 @@ class AsyncmySession(_AsyncSession):
     the session has the server echo a random value before it runs a protocol.
     """
 
-    private_names = "autocommit_mode _result _affected_rows"
+    private_names = "autocommit_mode _execute_command _result _affected_rows"
     _is_released = False
     _is_exclusive = False
 
@@ -94,7 +98,7 @@ class AsyncmySession(_AsyncSession):
 
 
 class AiomysqlSession(_AsyncSession):
-    private_names = "autocommit_mode _read_bytes _result _affected_rows"
+    private_names = "autocommit_mode _execute_command _read_bytes _result _affected_rows"
 
     def is_closed(self) -> bool:
         return bool(self.connection.closed)

@@ -29,6 +29,7 @@ _START: Final = DATABASE.statements.own.begin
 class PyMySqlSession(MariaDbSyncSession, OverlappingSession):
     """A PyMySQL session. ``send`` and ``read_result`` are the two halves of PyMySQL's ``query``."""
 
+    sending_methods = ("query",)
     private_names = (
         "autocommit_mode _sock _closed _execute_command _read_query_result _read_bytes _result _affected_rows"
     )

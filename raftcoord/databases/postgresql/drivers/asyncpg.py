@@ -5,8 +5,10 @@ asyncpg never starts a transaction by itself. A branch begins with asyncpg's own
 """
 
 import contextlib
+from collections.abc import Iterator
 from typing import Any, Final
 
+from raftcoord.databases.error_hooks import OnAsyncStart, report_async_start
 from raftcoord.databases.postgresql import DATABASE
 from raftcoord.databases.postgresql.drivers.base import (
     NULL_CONTEXT,
@@ -34,6 +36,9 @@ from raftcoord.types import Branch
 
 _POOL_PROXY_CLASS: Final = "PoolConnectionProxy"
 """The wrapper that asyncpg's pool hands out. Its _con is None after the connection was returned."""
+_SENDING_METHODS: Final = {
+    "query", "prepare", "bind", "execute", "bind_execute", "bind_execute_many", "copy_in", "copy_out"
+}  # fmt: skip
 
 
 class AsyncpgSession(AsyncDriverSession):
@@ -42,7 +47,7 @@ class AsyncpgSession(AsyncDriverSession):
     database = DATABASE
     dialect = DATABASE.dialect
     at_once = True
-    private_names = "_protocol _get_statement"
+    private_names = "_protocol _get_statement _stmt_exclusive_section"
     _transaction: Any = None
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
@@ -143,6 +148,23 @@ class AsyncpgSession(AsyncDriverSession):
                 raise NeverSent("the connection to PostgreSQL failed: it was closed by the server or the network")
             raise BranchEnded(RETURNED_TO_POOL_MESSAGE)
 
+    @contextlib.contextmanager
+    def watch_use(self, on_use: OnAsyncStart) -> Iterator[None]:
+        protocol = self._inner._protocol
+        self._inner._protocol = _WatchedProtocol(protocol, on_use)
+        try:
+            yield
+        finally:
+            self._inner._protocol = protocol
+
+    async def count_writes(self) -> int:
+        """The statement that waits for this count has already entered asyncpg's guard against concurrent use."""
+        guard, self._inner._stmt_exclusive_section = self._inner._stmt_exclusive_section, NULL_CONTEXT
+        try:
+            return await super().count_writes()
+        finally:
+            self._inner._stmt_exclusive_section = guard
+
     async def clean(self) -> None:
         transaction, self._transaction = self._transaction, None
         if transaction is not None and (self.is_closed() or not forget_ended_transaction(self._inner)):
@@ -151,6 +173,17 @@ class AsyncpgSession(AsyncDriverSession):
     async def close(self) -> None:
         with contextlib.suppress(Exception):
             self.connection.terminate()  # close() would wait for answers that may never come
+
+
+class _WatchedProtocol:
+    """A proxy for the object through which a connection, its prepared statements and its cursors send statements."""
+
+    def __init__(self, protocol: Any, on_use: OnAsyncStart) -> None:
+        self._protocol, self._on_use = protocol, on_use
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._protocol, name)
+        return report_async_start(found, self._on_use) if name in _SENDING_METHODS else found
 
 
 def forget_ended_transaction(connection: Any) -> bool:

@@ -30,6 +30,7 @@ class Pg8000Session(PostgreSqlSyncSession):
     the transaction.
     """
 
+    sending_methods = ("execute_simple", "execute_unnamed", "execute_named")
     private_names = "_usock _transaction_status _backend_key_data handle_messages"
 
     @classmethod

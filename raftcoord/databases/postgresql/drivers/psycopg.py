@@ -1,11 +1,13 @@
 """The sessions for psycopg 3, synchronous and asynchronous."""
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import cache
 from importlib import import_module
 from typing import Any, Final, Self
 
+from raftcoord.databases.application_writes import COUNT_CHANGES
+from raftcoord.databases.error_hooks import OnAsyncStart, watch_async_starts
 from raftcoord.databases.postgresql import error_hooks, plans
 from raftcoord.databases.postgresql.drivers.base import (
     IDLE,
@@ -157,9 +159,24 @@ def _last_result(results: Any, conn: Any) -> Result:
     return Result([], parse_command_tag((last.command_status or b"").decode()), -1 if touched is None else touched)
 
 
+def _count_writes(conn: Any) -> Generator[Any, Any, int]:
+    """Count through libpq, because the statement that waits for this count has the connection's lock."""
+    psycopg = _import_psycopg()
+    if conn.pgconn.transaction_status in (_ACTIVE, IN_ERROR) or conn.pgconn.pipeline_status:
+        raise SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE)
+    try:
+        conn.pgconn.send_query(COUNT_CHANGES.encode())
+        results = yield from psycopg.generators.execute(conn.pgconn)
+        _last_result(results, conn)
+    except psycopg.Error as error:
+        raise translate_error(error, error.sqlstate) from error
+    return sum(int(results[0].get_value(row, 1)) for row in range(results[0].ntuples))
+
+
 class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
     """A synchronous psycopg 3 session. It prepares no statements behind a pooler."""
 
+    sending_methods = ("wait",)
     _uses = 0
     _plans: plans.Plans | None = None
 
@@ -262,6 +279,9 @@ class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
             except _import_psycopg().Error as error:
                 raise translate_error(error, error.sqlstate) from error
 
+    def count_writes(self) -> int:
+        return int(self.connection.wait(_count_writes(self.connection)))
+
     def fileno(self) -> int:
         return int(self.connection.pgconn.socket)
 
@@ -337,10 +357,26 @@ class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
 class AsyncPsycopgSession(PsycopgBase, AsyncDriverSession):
     """A session on psycopg 3's AsyncConnection."""
 
+    _on_use: OnAsyncStart | None = None
+
+    @contextlib.contextmanager
+    def watch_use(self, on_use: OnAsyncStart) -> Iterator[None]:
+        self._on_use = on_use
+        try:
+            with watch_async_starts(self.connection, "wait", on_use):
+                yield
+        finally:
+            self._on_use = None
+
+    async def count_writes(self) -> int:
+        return int(await self.connection.wait(_count_writes(self.connection)))
+
     def abort_connection(self) -> None:
         shut_down_socket(self.connection.fileno())
 
     async def execute(self, statement: Statement) -> Result:
+        if self._on_use is not None:  # a simple query is sent before ``wait``
+            await self._on_use()
         self._check_not_busy()
         psycopg, conn = _import_psycopg(), self.connection
         if statement.values and not self._can_bind_values(statement):
