@@ -34,18 +34,10 @@ NOT_SILENT = {
     "Participants: a row as the result",
     "Participants: a rollback without an exception",
     "Participants: a refused login",
-    # The program reads and stores the same data.
-    "Timeouts",
-    "An earlier serialization failure",
+    # The caller gets an error response; the page says so below its list of refusals.
     "Flask: a failed commit",
-    "Django: a failing on_commit hook",
-    "Django: execute wrappers",
-    "SQLAlchemy: two-phase events",
-    "pg8000's class for a failed commit",
-    "SQLite: raftcoord's statements and tables",
-    "SQLite: the wrapper",
 }
-"""The differences that need no row. Every other one can change a result without an error."""
+"""The differences that need no row. Every other one can be observed without an error."""
 
 
 def declares_listed(path: Path) -> bool:

@@ -34,7 +34,6 @@ LISTED |= {
         "a refused login",
     )
 }
-LISTED["tests/participants/sql/orm/test_remedies.py"] = "Participants: listeners of the engine and pool"
 LISTED |= {
     f"tests/participants/sqlalchemy/test_async_sessions.py: {title}": f"Participants: {title}"
     for title in ("a cancelled query", "a task that outlives its function")
