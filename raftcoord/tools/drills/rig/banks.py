@@ -27,6 +27,7 @@ from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.processes import daemon
+from raftcoord.rpc.local_secret import find_secret
 from raftcoord.tls.keyring import load_keyring
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.tools.drills.rig.audit import Books
@@ -104,12 +105,13 @@ def main(arguments: list[str] | None = None) -> int:
 async def _serve_banks(config: Config, name: str, banks: Mapping[str, Path]) -> None:
     """Run one worker per bank until all are stopped. If a worker fails, raise its error."""
     addresses = [node.client for node in config.nodes]
+    secret = find_secret(config, None)
     with contextlib.ExitStack() as stack:
         workers = []
         for bank, path in banks.items():
             keyring = load_keyring(config.tls, principal=Principal(Role.PARTICIPANT, bank))
             participant = stack.enter_context(closing(SqliteParticipant(path)))
-            workers.append(Worker(participant, bank, addresses, Env.real(), keyring=keyring))
+            workers.append(Worker(participant, bank, addresses, Env.real(), keyring=keyring, secret=secret))
 
         def stop() -> None:
             for worker in workers:

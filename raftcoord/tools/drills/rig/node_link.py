@@ -20,6 +20,7 @@ from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer
+from raftcoord.rpc.local_secret import SecretFile, build_secret_fields, find_secret
 from raftcoord.tls.keyring import Keyring, load_keyring
 from raftcoord.tools.drills.rig.audit import LedgerRow
 from raftcoord.types import NodeName, State, TxId
@@ -37,17 +38,19 @@ _RETRY_DELAY_S: Final = 0.02
 class NodeLink:
     """A client connection to a single node, which reconnects automatically.
 
-    ``keyring`` is required if the cluster uses TLS.
+    ``keyring`` is required if the cluster uses TLS, and ``secret`` for the node of ``Client.local``.
     """
 
-    def __init__(self, node: NodeConfig, rng: random.Random, keyring: Keyring | None = None) -> None:
+    def __init__(
+        self, node: NodeConfig, rng: random.Random, keyring: Keyring | None = None, secret: SecretFile | None = None
+    ) -> None:
         self.name: str = node.name
         self._dialer = Dialer(
             node.client.host,
             node.client.port,
             self,
             role="client",
-            details=lambda: {"name": "drill"},
+            details=lambda: {"name": "drill"} | build_secret_fields(secret),
             rng=rng,
             on_up=lambda conn, hello: None,
             on_down=lambda reason: None,
@@ -146,7 +149,8 @@ class NodeLink:
 def create_links(config: Config, seed: int) -> dict[NodeName, NodeLink]:
     """Create an unstarted link to each node, keyed by node name."""
     keyring = load_keyring(config.tls)
-    return {node.name: NodeLink(node, random.Random(seed), keyring) for node in config.nodes}
+    secret = find_secret(config, None)
+    return {node.name: NodeLink(node, random.Random(seed), keyring, secret) for node in config.nodes}
 
 
 async def fetch_statuses(links: Iterable[NodeLink]) -> dict[str, dict[str, Any]]:
