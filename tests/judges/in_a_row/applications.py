@@ -45,9 +45,8 @@ class Driver:
         self.client = Client.from_env(resources={"shop": url}, worker=True)
 
     def transact(self, work: Work, key: str | None) -> None:
-        self.client.run(
-            lambda tx: work(tx, tx.enlist(self.connection, "shop").execute), key=key, operation="order", timeout=60
-        )
+        options: dict[str, Any] = {"key": key, "operation": "order"} if key else {}
+        self.client.run(lambda tx: work(tx, tx.enlist(self.connection, "shop").execute), timeout=60, **options)
 
     def write_without_raftcoord(self) -> None:
         self.connection.execute(NOTE.format("plain"))
@@ -87,7 +86,8 @@ class Alchemy(Driver):
 
     def transact(self, work: Work, key: str | None) -> None:
         self.tenant = "with key" if key else "without key"
-        self.db().run(lambda session: work(session, lambda sql: session.execute(text(sql))), key=key, operation="order")
+        options: dict[str, Any] = {"key": key, "operation": "order"} if key else {}
+        self.db().run(lambda session: work(session, lambda sql: session.execute(text(sql))), **options)
 
     def transact_plainly(self, work: Work) -> None:
         self.tenant = "plain"

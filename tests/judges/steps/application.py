@@ -74,7 +74,7 @@ def send(key: str, call: Call, faults: tuple[str, ...]) -> int:
             process.point("call")
 
 
-def define_step(account: str, name: str) -> Any:
+def define_step(account: str) -> Any:
     def begin(key: str, *arguments: Any) -> Callable[[], int]:
         call, caller = Call("step", account, arguments), _calling.get()
         if caller and caller[1] == call and caller[0].is_over and not process.is_dead:
@@ -102,7 +102,7 @@ def define_step(account: str, name: str) -> Any:
         await asyncio.to_thread(undo, key, effect)
 
     made = raftcoord.step(
-        name=name, key_lifetime=lifetime(account), refused=(CardError,), strict_order=account == "strict"
+        name=account, key_lifetime=lifetime(account), refused=(CardError,), strict_order=account == "strict"
     )(async_step if "async" in account else step)
     made.undo(async_undo if "async" in account else undo)
     if "searchable" in account:
@@ -110,7 +110,7 @@ def define_step(account: str, name: str) -> Any:
     return made
 
 
-def define_task(account: str, name: str) -> Any:
+def define_task(account: str) -> Any:
     def task(key: str, attempt: int, number: int) -> None:
         owner = play.attempts[attempt]
         if not play.in_testcase and (missing := {each.value for each in owner.kept(Write)} - play.rows()):
@@ -120,18 +120,11 @@ def define_task(account: str, name: str) -> Any:
     async def async_task(key: str, attempt: int, number: int) -> None:
         await asyncio.to_thread(task, key, attempt, number)
 
-    return raftcoord.task(name=name)(async_task if "async" in account else task)
+    return raftcoord.task(name=account)(async_task if "async" in account else task)
 
 
-def define(factory: Callable[[str, str], Any], account: str) -> Any:
-    """The functions for the accounts "eu" and "us" have the same name, unless raftcoord refuses that."""
-    with suppress(raftcoord.LocalProtocolError):
-        return factory(account, "eu" if account == "us" else account)
-    return factory(account, account)
-
-
-STEPS = {account: define(define_step, account) for account in stories.FUNCTIONS}
-TASKS = {account: define(define_task, account) for account in ("mail", "async_mail", "eu", "us")}
+STEPS = {account: define_step(account) for account in stories.FUNCTIONS}
+TASKS = {account: define_task(account) for account in ("mail", "async_mail", "eu", "us")}
 
 
 class Operations(NamedTuple):
