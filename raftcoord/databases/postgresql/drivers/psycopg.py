@@ -165,12 +165,12 @@ def _count_writes(conn: Any) -> Generator[Any, Any, int]:
     if conn.pgconn.transaction_status in (_ACTIVE, IN_ERROR) or conn.pgconn.pipeline_status:
         raise SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE)
     try:
-        conn.pgconn.send_query(COUNT_CHANGES.encode())
+        _send_simple_query(conn, Statement(COUNT_CHANGES))
         results = yield from psycopg.generators.execute(conn.pgconn)
         _last_result(results, conn)
     except psycopg.Error as error:
         raise translate_error(error, error.sqlstate) from error
-    return sum(int(results[0].get_value(row, 1)) for row in range(results[0].ntuples))
+    return sum(int(results[-1].get_value(row, 1)) for row in range(results[-1].ntuples))
 
 
 class PsycopgSession(PsycopgBase, PostgreSqlSyncSession, OverlappingSession):
