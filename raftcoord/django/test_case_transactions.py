@@ -17,11 +17,13 @@ from raftcoord import limits
 from raftcoord._internal import no_nodes
 from raftcoord._internal.concurrency import user_code
 from raftcoord._internal.enclosures import Enclosure, separately
+from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.joined.calls import CallRules
 from raftcoord.client.txn.joined.sending import OutgoingRequest
 from raftcoord.client.txn.operations import ConnectionLock, Operation, Operations
 from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.client.txn.running_step import ConnectionWatch
 from raftcoord.client.txn.stages import Lifecycle
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers
@@ -149,9 +151,11 @@ class _Steps:
         """Show a step's statement to its RunningStep. A test's connections are not branches, which would do that."""
         if (step := self._operations.running_step) is None:
             return execute(sql, params, many, context)
-        step.before_statement(drivers.session(context["connection"].connection, NO_BRANCH))
+        session = drivers.session(context["connection"].connection, NO_BRANCH)
+        watch = ConnectionWatch(session, ConnectionLock(False, None))
+        run_now(watch.switch_to(step))
         result = execute(sql, params, many, context)
-        step.look_for_writes()
+        run_now(watch.leave(step))
         return result
 
     def would_keep_any(self) -> bool:

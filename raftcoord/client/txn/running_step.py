@@ -10,7 +10,7 @@ written before a step's first statement on a connection, and again when the step
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from raftcoord._internal.concurrency.user_code import current_task
@@ -29,20 +29,6 @@ class RunningStep:
     has_written: bool = False
     is_over: bool = False
     """Whether the function has ended. A task that it started keeps its context."""
-    _writes_before: dict[DriverSession, int | None] = field(default_factory=dict)
-
-    def before_statement(self, session: DriverSession) -> None:
-        """Record that the function is about to use ``session``."""
-        self.has_used_transaction = True
-        if session not in self._writes_before:
-            self._writes_before[session] = None  # counting uses the connection too
-            self._writes_before[session] = _count_writes(session)
-
-    def look_for_writes(self) -> None:
-        """Set ``has_written`` if a connection has been written since ``before_statement``."""
-        for session, before in list(self._writes_before.items()):
-            self.has_written |= before is not None and _count_writes(session) not in (before, None)
-        self._writes_before.clear()
 
     def describe_write(self) -> str:
         return (
@@ -127,10 +113,3 @@ class ConnectionWatch:
             return await self._session.count_writes()
         assert isinstance(self._session, DriverSession)
         return self._session.count_writes()
-
-
-def _count_writes(session: DriverSession) -> int | None:
-    """Return None if the connection cannot run a statement now."""
-    with suppress(SqlError, ConnectionLost):
-        return session.count_writes()
-    return None

@@ -7,8 +7,6 @@ greenlet, so both kinds share the code.
 
 import abc
 import weakref
-from collections.abc import Callable
-from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from sqlalchemy.engine import Connection
@@ -76,6 +74,10 @@ class _PooledSessionBase(DriverSession):
         self._info = outer.connection.info
 
     @property
+    def driver_session(self) -> DriverSession | AsyncDriverSession:
+        return self._inner
+
+    @property
     def lock_wait_s(self) -> float:  # type: ignore[override]
         return self._inner.lock_wait_s
 
@@ -107,9 +109,6 @@ class _PooledSessionBase(DriverSession):
 
     def has_unfinished_result(self) -> bool:
         return self._inner.has_unfinished_result()
-
-    def count_writes(self) -> int:
-        return int(self._inner.given.total_changes) if self.freezes else super().count_writes()
 
     def check_fit(self) -> None:
         """Check that a branch can begin on the connection.
@@ -158,9 +157,6 @@ class _PooledSyncSession(_PooledSessionBase):
     def execute(self, statement: Statement) -> Result:
         return self._inner.execute(statement)
 
-    def watch_use(self, on_use: Callable[[], None]) -> AbstractContextManager[None]:
-        return self._inner.watch_use(on_use)
-
     def _clean(self) -> None:
         self._set_dbapi_connection(self.connection)
         self._inner.clean()
@@ -192,10 +188,6 @@ class _PooledAsyncSession(_PooledSessionBase):
     """A pooled session for an asynchronous driver that begins transactions implicitly."""
 
     _inner: AsyncDriverSession
-
-    @property
-    def driver_session(self) -> AsyncDriverSession:
-        return self._inner
 
     def fileno(self) -> int:
         """Return the socket descriptor, which timeouts need. Only psycopg exposes it publicly."""
