@@ -207,7 +207,7 @@ def test_duplicate_waits_before_and_after_first_statement(
 ) -> None:
     def send(work: Any, timeout: float) -> Any:
         with sessions(timeout=timeout) as session:
-            return session.run(work, key=key, attempts=1)
+            return session.run(work, key=key, operation="order", attempts=1)
 
     def first(session: Session) -> None:
         for _ in range(2):
