@@ -41,7 +41,7 @@ class Dialect:
         self.commits_alone = commits_alone
 
     def __getattr__(self, protocol: str) -> Callable[..., str]:
-        return lambda *_, **__: protocol
+        return lambda *_, **__: "rollback" if protocol == "abort" else protocol  # an abort is a rollback with a report
 
 
 class Session(DriverSession):

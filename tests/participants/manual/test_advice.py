@@ -193,9 +193,9 @@ def test_mistaken_replace_or_forget_keeps_former_state_usable(tmp_path: Path, co
         def serve(file: Path) -> Any:
             return stack.callback(serve_in_thread(lambda: SqliteParticipant(file), "bank", cluster.config))
 
-        def replace() -> None:
+        def replace(identity: str | None = None) -> None:
             until(lambda: client.admin.participants()[0].refused and not client.admin.participants()[0].sessions)
-            client.admin.replace_participant("bank", "ann")
+            client.admin.replace_participant("bank", "ann", identity=identity)
 
         stop = serve(path)
         until(lambda: client.submit({"bank": add("alice", 20)}, wait="completed").committed)
@@ -212,7 +212,7 @@ def test_mistaken_replace_or_forget_keeps_former_state_usable(tmp_path: Path, co
             until(lambda: str(tx.txid) in str(client.admin.damages()))
             stop()
             serve(path)
-            replace()
+            replace(client.admin.participants()[0].before)
         until(lambda: client.submit({"bank": add("alice", 1)}, wait="completed").committed)
     assert sql(path, "SELECT amount FROM accounts") == [(126,)]
 
