@@ -182,6 +182,7 @@ _OF_TYPE: Final[dict[Any, SearchStrategy[Any]]] = {
     Verdict: st.sampled_from(Verdict),
     str: names,
     str | None: st.none() | names,
+    int | None: st.none() | times,
     tuple[str, ...] | None: st.none() | st.lists(names, max_size=4).map(tuple),
     int: times | ints,
     bytes: _BYTES,

@@ -23,6 +23,7 @@ from raftcoord.databases.session import execute
 from raftcoord.django import runtime
 from raftcoord.outbox import messages
 from raftcoord.steps.home.history import JobRow
+from raftcoord.steps.home.store import Store
 from raftcoord.steps.jobs.runner import StepWorker
 from tests.databases.banks import Bank
 from tests.integrations import django_site
@@ -55,6 +56,8 @@ class World(ExitStack):
         self.reading = threading.Lock()
         # A worker that interrupts a request waits this long for each of its claims.
         self.enter_context(mock.patch.object(limits, "CLAIM_WAIT_MS", 100))
+        # A wait makes the rows older, while the server keeps running.
+        self.enter_context(mock.patch.object(Store, "read_start_ms", return_value=0))
         self.cluster = self.enter_context(testing.cluster({name: bank.url for name, bank in banks.items()}))
         self.has_nodes = bool(self.cluster.config.nodes)
         self.entries = self.enter_context(Entries(self.cluster, banks, _set_up_django(banks)))

@@ -242,7 +242,7 @@ def test_table_is_migrated(shop: Shop, server: DatabaseServer) -> None:
 
 def test_participant_is_renamed_and_retired(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     list_prepared, audit, list_open, forget = read_commands(shop, "Retire a participant")
-    audit += f" --participant robert='{shop.url}'"
+    audit += f" --participant robert='{shop.url}' --without review"
     shop.open()
     with shop.prepared_branches():
         shop.start(Wallet, "robert")
