@@ -10,6 +10,7 @@ import pytest
 
 import raftcoord
 from raftcoord.errors import LocalProtocolError
+from raftcoord.steps.functions import registry
 from raftcoord.steps.functions.decorators import STEPS, TASKS
 from tests.steps.provider import throw
 from tests.steps.shop import SQLITE, Cli, Crash, Shop
@@ -108,7 +109,6 @@ def test_undo_or_lookup_that_captures_values_needs_a_name() -> None:
 @pytest.mark.parametrize("create", [lambda: bill, lambda: decorate(3), without_captures])
 def test_function_without_captured_values_needs_no_name(create: Callable[[], Any]) -> None:
     first, second = raftcoord.task(create()), raftcoord.task(create())
-    first._dump_arguments((), {})
     assert TASKS.find(first.name, first._source) is second
 
 
@@ -120,20 +120,53 @@ def test_second_wrapper_with_other_settings_needs_a_name() -> None:
 
 
 @pytest.mark.parametrize("factory", FACTORIES.values(), ids=FACTORIES)
-def test_replaced_definition_is_refused_unless_it_holds_equal_values(factory: Callable[[object], Any]) -> None:
-    first, newest = (raftcoord.task(name="bill")(factory(each)) for each in ("ann", "bob"))
-    newest._dump_arguments((), {})
-    with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
-        first._dump_arguments((), {})
+def test_job_runs_with_the_definition_that_scheduled_it(factory: Callable[[object], Any]) -> None:
+    def define(account: str) -> Any:
+        return raftcoord.task(name="bill")(factory(account))
+
+    accounts = ["ann", "bob", "ann"]
+    jobs = [define(each)._source for each in accounts]
+    assert [task and task.function("key") for task in map(partial(TASKS.find, "bill"), jobs)] == accounts
+    restart()
+    worker = define("ann")
+    assert TASKS.find("bill", jobs[0]) is worker
+    for account in ("bob", "ann"):
+        define(account)
+        for source in (*jobs, None):
+            assert "several times" in TASKS.explain_unrunnable("bill", source, None, None)
 
 
-def test_replaced_step_is_refused_if_only_its_undo_differs() -> None:
+def test_definitions_with_equal_values_run_the_jobs_of_another_process() -> None:
+    job = raftcoord.task(name="bill")(by_closure({"url": "a"}))._source
+    restart()
+    tasks = [raftcoord.task(name="bill")(by_closure({"url": "a"})) for _ in range(2)]
+    assert TASKS.find("bill", job) is tasks[-1]
+
+
+def test_job_waits_after_its_definition_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry, "_DEFINITIONS_MAX", 2)
+    jobs = [raftcoord.task(name="bill")(by_closure(each))._source for each in range(3)]
+    assert [TASKS.find("bill", each) is None for each in jobs] == [True, False, False]
+
+
+def test_steps_are_told_apart_if_only_their_undos_differ() -> None:
     steps = [raftcoord.step(name="bill")(bill) for _ in range(3)]
-    for step, account in zip(steps, ("ann", "bob", "bob"), strict=True):
+    for account, step in enumerate(steps):
         step.undo(by_closure(account))
-    steps[1]._dump_arguments((), {})
-    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
-        steps[0]._dump_arguments((), {})
+    assert [STEPS.find("bill", job) for job in [each._source for each in steps]] == steps
+
+
+@SQLITE
+def test_worker_uses_the_account_of_each_request(shop: Shop) -> None:
+    sent = list[tuple[str, str]]()
+
+    def schedule(account: str) -> None:
+        task = raftcoord.task(name="bill")(lambda key, order: sent.append((order, account)))
+        shop.client.run(lambda tx: tx.after_commit(task, account))
+
+    schedule("ann")
+    schedule("bob")
+    assert (shop.run_worker(), sorted(sent)) == ([], [("ann", "ann"), ("bob", "bob")])
 
 
 def test_definition_does_not_load_a_captured_proxy() -> None:
@@ -142,7 +175,7 @@ def test_definition_does_not_load_a_captured_proxy() -> None:
             raise RuntimeError("outside a request")
 
     for _ in range(2):
-        raftcoord.task(name="bill")(by_closure(Proxy()))._dump_arguments((), {})
+        assert raftcoord.task(name="bill")(by_closure(Proxy()))._source
 
 
 RECORDED: dict[str, dict[str, Any]] = {
