@@ -1,9 +1,10 @@
 """Registers a local node in its databases, and refuses work that needs the ledger of another node.
 
-Transactions that one database commits in one phase do not depend on the ledger, so any number of nodes can run them.
+Any number of nodes can run transactions in one database, as its guests (see databases/owners.py).
 Two nodes would both grant the same lock, so only the programs of one node can use locks at a time.
 """
 
+import math
 import os
 import secrets
 import threading
@@ -41,8 +42,9 @@ class SharedDatabaseMonitor:
         self._fetch_cluster_id = cluster_id
         self._cluster = ""
         self._is_private = all(node.client.loopback for node in config.nodes)
-        self.has_missed_database = False
-        """Whether ``check_databases`` could not reach a database. Only that method can register a guest."""
+        self._failures = 0
+        self.retry_at = math.inf
+        """When to repeat ``check_databases`` (monotonic seconds), because only that method can register a guest."""
         self._registrations: dict[int, _LockRegistration] = {}  # keyed by process id, because a child needs its own
 
     def check_databases(self) -> None:
@@ -51,13 +53,15 @@ class SharedDatabaseMonitor:
         The resolver also registers the node in a new database, but it may not do so until after the first transaction.
         Database errors are ignored here, because the resolver reports them.
         """
-        self.has_missed_database = False
+        self.retry_at = math.inf
         for resource in self._resources:
             try:
                 with closing(drivers.connect(resource.url())) as session:
                     refusal = self._register(session, resource, needs_ledger=len(self._resources) > 1)
             except _DATABASE_ERRORS as error:
-                self.has_missed_database |= isinstance(error, ConnectionLost | Unavailable)
+                if len(self._resources) == 1 and isinstance(error, ConnectionLost | Unavailable):
+                    self.retry_at = monotonic() + backoff(self._failures, 0.25, 10.0)
+                    self._failures += 1
                 continue
             if refusal:
                 raise ConfigError(refusal)
@@ -91,20 +95,16 @@ class SharedDatabaseMonitor:
         if found is None:
             return ""
         owner = Owner(self._get_cluster_id(), resource.name)
-        others = [each for each in found if each.cluster != owner.cluster]
+        assert self._config.path is not None
+        directory = self._config.path.parent
         needs_ledger = needs_ledger or not session.dialect.commits_alone
-        if is_new := owners.is_foreign(found, owner):
-            is_refused = needs_ledger or owners.has_needed_ledger(session)
-        else:
-            is_refused = needs_ledger and bool(others) and owners.is_guest(session, owner)
-        if is_refused:
-            assert self._config.path is not None
-            return owners.describe_other_ledger(resource.name, others, str(self._config.path.parent))
-        if is_new:
+        if owners.is_foreign(found, owner):
+            if needs_ledger or owners.has_joined_service(session):
+                return owners.describe_other_ledger(resource.name, found, directory)
             session.run(session.dialect.add_owner(owner.guest_flag))
         if owner not in found:
-            owners.claim(session, owner, resource.elsewhere(self._config.resources), may_share=is_new)
-        return ""
+            owners.claim(session, owner, resource.elsewhere(self._config.resources), may_share=True)
+        return owners.find_guest_refusal(session, owner, directory) if needs_ledger else ""
 
 
 class _LockRegistration:

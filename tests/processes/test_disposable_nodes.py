@@ -1,18 +1,21 @@
 """Several local nodes in the same databases, and passwords that change under a running resolver."""
 
+import math
 import secrets
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psycopg
 import pytest
 
-from raftcoord import Client, ConfigError
+from raftcoord import Client, ConfigError, Unavailable
 from raftcoord._internal.env import wall_ms
 from raftcoord.admin.resources import make_marks
+from raftcoord.client.txn.joined.admission import ResolverCheck
 from raftcoord.config import Config
 from raftcoord.databases import drivers, local_ledgers, schema
 from raftcoord.databases.owners import Owner
@@ -160,6 +163,41 @@ def test_new_ledger_is_refused_if_it_is_needed_or_the_old_one_was(
     with closing(drivers.connect(url)) as session:
         session.run(session.dialect.add_owner(Owner(ONE, "a").join_flag))
     assert not is_accepted("3" * 16, 1)
+
+
+def test_guest_can_prepare_in_every_deploy_but_cannot_join(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    url = with_marks(make_database("sqlite", tmp_path, request))
+    for deploy in ("one", "two"):
+        with Client.local(tmp_path / deploy, {"a": url}) as client, closing(sqlite3.connect(tmp_path / "a")) as db:
+            db.execute("CREATE TABLE IF NOT EXISTS orders (txid)")
+            with client.transaction(wait="completed") as tx:
+                tx.enlist(db, "a").execute("INSERT INTO orders VALUES (?)", [str(tx.txid)])
+            assert client.status(tx.txid)
+            owner = Owner(client.cluster_id(), "a")
+    config = Config.load(tmp_path / "two")
+    check = ResolverCheck(owner, config.resources, Mock())
+    with pytest.raises(ConfigError, match=f"resource init -c {tmp_path}/two$"):
+        check.check(0)
+    make_marks(config, config.resource("a"), owner.cluster)
+    with pytest.raises(Unavailable, match="no resolver reports"):
+        check.check(0)
+
+
+def test_refused_login_is_retried_with_backoff_and_only_by_a_possible_guest(
+    tmp_path: Path, postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_pauses(*names: str) -> list[float]:
+        monitor = SharedDatabaseMonitor(config, [ResourceConfig.from_url(name, url) for name in names], lambda: ONE)
+        pauses = []
+        for _ in range(8):
+            monitor.check_databases()
+            pauses.append(monitor.retry_at)
+        return pauses
+
+    monkeypatch.setattr(sharing, "monotonic", lambda: 0.0)
+    config, url = write_local_config(tmp_path, 1), f"postgresql://nobody@127.0.0.1:{postgresql.port}/postgres"
+    assert list_pauses("a") == [0.25, 0.5, 1, 2, 4, 8, 10, 10]
+    assert set(list_pauses("a", "b")) == {math.inf}
 
 
 def test_guest_is_registered_once_its_database_is_up(tmp_path: Path, postgresql: DatabaseServer) -> None:
