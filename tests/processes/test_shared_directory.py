@@ -22,7 +22,9 @@ def test_each_service_keeps_its_home_database(tmp_path: Path) -> None:
 
     try:
         assert [home_of("orders"), home_of("stock", home="stock"), home_of("orders")] == ["orders", "stock", "orders"]
-        with pytest.raises(ConfigError, match=r"are in 'stock'.*: raftcoord resource init depot --home$"):
+        with pytest.raises(
+            ConfigError, match=f"are in 'stock'.*: raftcoord resource init depot --home -c {tmp_path}/node$"
+        ):
             home_of("stock", "depot", home="depot")
         assert Shell(Config.load(tmp_path / "node")).run("resource", "init", "depot", "--home").code == 0
         assert home_of("stock", "depot", home="depot") == "depot"

@@ -11,6 +11,7 @@ from raftcoord import limits
 from raftcoord._internal import no_nodes
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.logs.log_once import warn_once
+from raftcoord.databases.owners import format_init_command
 from raftcoord.databases.protocols import SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
@@ -30,9 +31,9 @@ class Home:
     that already has these tables, so reordering the resources does not change the home. If no resource has the tables,
     the first resource is used.
 
-    ``own`` lists the resources that the program has passed itself. The others come from cluster.yaml, and may be the
-    homes of other applications. So if several resources have the tables, the one in ``own`` is preferred, and only one
-    in ``own`` prevents a new home. See ``Client.from_env`` for the other options.
+    ``own`` lists the resources that were passed to ``Client.local``. Other applications have added the rest. So if
+    several resources have the tables, the one in ``own`` is preferred, and only one in ``own`` prevents a new home. See
+    ``Client.from_env`` for the other options.
 
     If ``has_nodes`` is false, ConfigError is raised unless there is one database, which can commit by itself.
     """
@@ -180,7 +181,7 @@ class Home:
 def check_new_home(home: ResourceConfig, resources: Iterable[ResourceConfig]) -> None:
     """Raise ConfigError or Unavailable unless ``home``, which lacks the tables, is the first home in ``resources``."""
     found, errors = find_homes([each for each in resources if each.name != home.name])
-    command = f"raftcoord resource init {home.name} --home"
+    command = format_init_command(home.directory, home.name, "--home")
     for other in found:
         raise ConfigError(
             f"the keys, steps and tasks are in {other.name!r}, so a repeated request would run again in the new home "

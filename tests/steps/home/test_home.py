@@ -2,13 +2,16 @@
 
 import os
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from raftcoord import Client, ConfigError, Unavailable
 from raftcoord.config import Config
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import execute
+from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.steps.jobs.runner import StepWorker
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import Provider, charge, confirm
@@ -36,6 +39,19 @@ def test_second_home_is_created_only_for_another_application(shop: Shop, tmp_pat
     assert another.run(lambda tx: 2, key="k", operation="order") == 2
     with pytest.raises(ConfigError, match=r"orders, stock\. Pass home="):
         shop.new_client().run(lambda tx: 3, key="k", operation="order")
+
+
+def test_new_home_is_refused_if_only_cluster_yaml_lists_the_old_one(tmp_path: Path) -> None:
+    urls = {name: f"sqlite:///{tmp_path / name}" for name in "ab"}
+    for name in urls:
+        (tmp_path / name).touch()
+    resources = tuple(ResourceConfig.from_url(*each) for each in urls.items())
+    config = replace(write_local_config(tmp_path, 1), resources=resources)
+    with Client.from_config(config, home="a") as client:
+        client._settings.home.open()
+    changed = Client.from_config(config, resources={"b": urls["b"]}, home="b")
+    with changed, pytest.raises(ConfigError, match="are in 'a'"):
+        changed._settings.home.open()
 
 
 @SQLITE
