@@ -137,6 +137,11 @@ class ParticipantReader:
         # The first cluster may also have an owner NAME@CLUSTER, but its branches are under the plain name.
         return min(joined, key=lambda each: "@" in each.name)
 
+    def list_unregistered(self, identities: Collection[str]) -> set[str]:
+        """Return the names of this cluster's participants in the store that have none of the ``identities``."""
+        owners = [each for each in self._store.list_owners("", "") if each.cluster == self._owner.cluster]
+        return {each.name.partition("@")[0] for each in owners if each.identity not in identities}
+
     def list_committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
         """Read the committed txids. Commits after the last call of ``list_prepared`` may be missing."""
         return self._store.list_committed(self._owner, since, before, limit)
