@@ -185,12 +185,12 @@ def test_typed_payload_keeps_its_extra_fields() -> None:
 def test_fingerprints_include_full_and_basic_hash(one: object, other: object, basic: object) -> None:
     new, old = values.fingerprints(one)
     assert new not in values.fingerprints(other)
-    assert old == values.digest(msgpack.packb(basic).hex())
+    assert old == values._digest(msgpack.packb(basic))
 
 
 def test_fingerprint_is_unchanged_if_only_a_type_was_lost() -> None:
     for value in (OrderedDict(a=b"1"), defaultdict(bytes, a=b"1"), Bunch(a=b"1"), Response(a=bytearray(b"1"))):
-        assert values.fingerprints(value) == (values.digest(msgpack.packb(["dict", ["a", b"1"]]).hex()),)
+        assert values.fingerprints(value) == (values._digest(msgpack.packb(["dict", ["a", b"1"]])),)
 
 
 @pytest.mark.parametrize(("width", "depth"), [(2, 26), (8192, 2)])

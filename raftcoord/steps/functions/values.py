@@ -44,11 +44,6 @@ def load(text: str, *, near: str = "", is_for_job: bool = False) -> Any:
         ) from error
 
 
-def digest(text: str) -> str:
-    """Return a hash of a stored value that does not depend on the order of dictionaries and sets."""
-    return _digest(bytes.fromhex(text))
-
-
 def fingerprints(value: object) -> tuple[str, ...]:
     """Return the digests that identify ``value``.
 

@@ -383,7 +383,7 @@ def make_other_operation_error(request: RequestId, stored: str) -> KeyReused:
     """Return the error for a key whose ``operation`` column names another operation."""
     if stored.startswith(_HTTP_OPERATION_PREFIX):
         return make_key_reused_error(request)
-    name = operations.parse_name(stored)
+    name = operations.make_declaration(stored)
     return KeyReused(
         f"the key {request.key!r} was used for another operation ({name}), which has committed. Nothing was done. If "
         'this is a different operation, give it its own keys, such as "cancel-4711". If it is the same one, renamed '

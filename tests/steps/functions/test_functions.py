@@ -147,7 +147,7 @@ def test_stored_arguments_are_compatible_with_old_positional_format(function: An
     old, new = values.dump(([1, 2], {"c": 3}), "", 100), dump_step_arguments(step, (1, 2), {"c": 3})
     args, kwargs = values.load(new)
     assert function("key", *args, **kwargs) == function("key", 1, 2, c=3)
-    assert step._digest((1, 2), {"c": 3}) == values.digest(old)
+    assert step._digest((1, 2), {"c": 3}) == values._digest(bytes.fromhex(old))
     assert step._is_same_call(old, new)
     assert not step._is_same_call(old, dump_step_arguments(step, (2, 1), {"c": 3}))
 

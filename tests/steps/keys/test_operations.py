@@ -1,7 +1,10 @@
 """A key belongs to one operation: a function's name, or the ``operation`` argument."""
 
+import re
+import sys
 from collections.abc import Callable
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -126,6 +129,8 @@ ANONYMOUS_PAIRS: dict[str, tuple[Any, ...]] = {
     "new functions of that factory": (make_transition("paid"), make_transition("cancelled")),
     "partials of that factory": (partial(mark_paid), partial(mark_cancelled)),
 }
+SIMILAR_LAMBDAS: tuple[Any, ...] = (lambda tx: pay(tx, len("back")), lambda tx: tx)
+"""They have more and fewer names than the first of the pair "lambdas"."""
 RECORDED = {
     "functions": "pay",
     "local functions": "make_local_pair.<locals>.pay with 3833238a",
@@ -199,18 +204,64 @@ def test_factory_that_is_called_again_later_does_not_share_a_key(shop: Shop, mon
         shop.client.run(define("cancelled"), key="k")
 
 
+def store_key(shop: Shop, key: str, operation: str) -> None:
+    shop.client.run(partial(echo, text="stored"), key=key)
+    shop.orders.sql(f"UPDATE rc_keys SET operation = '{__name__}.{operation}' WHERE request_key = '{key}'")
+
+
+def get_advised_operation(shop: Shop, key: str) -> str:
+    with pytest.raises(KeyReused) as caught:
+        shop.client.run(pay, key=key, operation="other")
+    return str(re.findall(r'operation="(.*)"', str(caught.value))[0])
+
+
 @SQLITE
 def test_key_of_last_release_replays_only_for_its_function(shop: Shop) -> None:
     for key, stored in RECORDED.items():
         first, second = (PAIRS | ANONYMOUS_PAIRS)[key]
         same, other = (None, None) if key in PAIRS else ("pay", "cancel")
-        shop.client.run(partial(echo, text="stored"), key=key)
-        shop.orders.sql(f"UPDATE rc_keys SET operation = '{__name__}.{stored}' WHERE request_key = '{key}'")
+        store_key(shop, key, stored)
         with pytest.raises(KeyReused):
             shop.client.run(second, key=key, operation=other)
         if key == "factory":  # only the hash of the captured values could identify it
-            same = f"{__name__}.make_transition.<locals>.transition"
+            same = get_advised_operation(shop, key)
         assert shop.client.run(first, key=key, operation=same) == "stored"
+
+
+@SQLITE
+def test_declared_lambda_does_not_replay_the_key_of_a_similar_one(shop: Shop) -> None:
+    store_key(shop, "k", RECORDED["lambdas"])
+    for function in SIMILAR_LAMBDAS:
+        with pytest.raises(KeyReused):
+            shop.client.run(function, key="k", operation="cancel")
+
+
+@SQLITE
+def test_advised_name_belongs_to_one_operation(shop: Shop) -> None:
+    for key, other in {
+        "factory": "make_transition.<locals>.transition with 0c1d2e3f",
+        "inherited methods": "Command.execute with - Cancellation",
+    }.items():
+        store_key(shop, key, RECORDED[key])
+        store_key(shop, f"other {key}", other)
+        with pytest.raises(KeyReused):
+            shop.client.run(cancel, key=key, operation=get_advised_operation(shop, f"other {key}"))
+        assert shop.client.run(pay, key=key, operation=get_advised_operation(shop, key)) == "stored"
+
+
+@SQLITE
+def test_script_that_is_imported_again_needs_no_operation(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    def wrap(setting: object) -> Callable[[Any], str]:
+        def wrapper(tx: Any) -> str:
+            return "paid" if setting else ""
+
+        return wrapper
+
+    for name in ("first_import", "second_import"):
+        module = ModuleType(name)
+        vars(module).update(__file__="/app.py", pay=wrap(object()))
+        monkeypatch.setitem(sys.modules, name, module)
+    assert [shop.client.run(module.pay, key="k") for _ in range(2)] == ["paid", "paid"]
 
 
 @EACH
