@@ -10,7 +10,7 @@ import secrets
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from functools import partial
+from functools import cache
 from typing import Final
 
 from raftcoord._internal.backoff import backoff
@@ -38,9 +38,8 @@ class SharedDatabaseMonitor:
 
     def __init__(self, config: Config, resources: Sequence[ResourceConfig], cluster_id: Callable[[], str]) -> None:
         self._config = config
-        self._resources = resources
-        self._fetch_cluster_id = cluster_id
-        self._cluster = ""
+        self.resources: Final = resources
+        self.get_cluster_id: Final = cache(cluster_id)
         self._is_private = all(node.client.loopback for node in config.nodes)
         self._failures = 0
         self.retry_at = math.inf
@@ -54,12 +53,12 @@ class SharedDatabaseMonitor:
         Database errors are ignored here, because the resolver reports them.
         """
         self.retry_at = math.inf
-        for resource in self._resources:
+        for resource in self.resources:
             try:
                 with closing(drivers.connect(resource.url())) as session:
-                    refusal = self._register(session, resource, needs_ledger=len(self._resources) > 1)
+                    refusal = self.register(session, resource, needs_ledger=len(self.resources) > 1)
             except _DATABASE_ERRORS as error:
-                if len(self._resources) == 1 and isinstance(error, ConnectionLost | Unavailable):
+                if len(self.resources) == 1 and isinstance(error, ConnectionLost | Unavailable):
                     self.retry_at = monotonic() + backoff(self._failures, 0.25, 10.0)
                     self._failures += 1
                 continue
@@ -71,12 +70,10 @@ class SharedDatabaseMonitor:
 
         The first call waits briefly for the databases, as does each call after a refusal.
         """
-        if not self._is_private or not self._resources:
+        if not self._is_private or not self.resources:
             return
-        registration = self._registrations.get(os.getpid()) or self._registrations.setdefault(
-            os.getpid(),
-            _LockRegistration(self._resources, self._get_cluster_id, partial(self._register, needs_ledger=True)),
-        )
+        pid = os.getpid()
+        registration = self._registrations.get(pid) or self._registrations.setdefault(pid, _LockRegistration(self))
         if conflict := registration.find_conflict():
             raise ConfigError(f"the node in {self._config.data_dir} refuses locks: {conflict}")
 
@@ -85,16 +82,12 @@ class SharedDatabaseMonitor:
         if registration := self._registrations.get(os.getpid()):
             registration.close()
 
-    def _get_cluster_id(self) -> str:
-        self._cluster = self._cluster or self._fetch_cluster_id()
-        return self._cluster
-
-    def _register(self, session: DriverSession, resource: ResourceConfig, *, needs_ledger: bool) -> str:
+    def register(self, session: DriverSession, resource: ResourceConfig, *, needs_ledger: bool) -> str:
         """Add this node's owner row to a database, as a guest if it has other owners. Return a refusal, or ""."""
         found = session.run(session.dialect.read_owners())
         if found is None:
             return ""
-        owner = Owner(self._get_cluster_id(), resource.name)
+        owner = Owner(self.get_cluster_id(), resource.name)
         assert self._config.path is not None
         directory = self._config.path.parent
         needs_ledger = needs_ledger or not session.dialect.commits_alone
@@ -113,15 +106,8 @@ class _LockRegistration:
     A database that is down, or has no marker table yet, does not stop the locks. The thread tries it again.
     """
 
-    def __init__(
-        self,
-        resources: Sequence[ResourceConfig],
-        get_cluster_id: Callable[[], str],
-        find_refusal: Callable[[DriverSession, ResourceConfig], str],
-    ) -> None:
-        self._resources = resources
-        self._find_refusal = find_refusal
-        self._get_cluster_id = get_cluster_id
+    def __init__(self, monitor: SharedDatabaseMonitor) -> None:
+        self._monitor = monitor
         self._rows: dict[str, local_ledgers.LockUser] = {}  # keyed by resource name
         self._conflict = ""
         self._starting = threading.Lock()
@@ -162,7 +148,7 @@ class _LockRegistration:
             failures = failures + 1 if has_failed else 0
             if self._wake.acquire(timeout=pause_ms / 1000):
                 break
-        for resource in self._resources:
+        for resource in self._monitor.resources:
             if user := self._rows.pop(resource.name, None):
                 with suppress(*_DATABASE_ERRORS), closing(drivers.connect(resource.url())) as session:
                     owners.delete_row(session, str(user))
@@ -171,13 +157,13 @@ class _LockRegistration:
     def _register(self) -> tuple[str, bool]:
         """Write a new row to each database. Returns the conflict or "", and whether a database has failed."""
         has_failed = False
-        for resource in self._resources:
+        for resource in self._monitor.resources:
             try:
                 with closing(drivers.connect(resource.url())) as session:
-                    if resource.name not in self._rows and (refusal := self._find_refusal(session, resource)):
-                        return refusal, False
                     former = self._rows.get(resource.name)
-                    user = local_ledgers.LockUser(self._get_cluster_id(), secrets.token_hex(8))
+                    if former is None and (refusal := self._monitor.register(session, resource, needs_ledger=True)):
+                        return refusal, False
+                    user = local_ledgers.LockUser(self._monitor.get_cluster_id(), secrets.token_hex(8))
                     if other := local_ledgers.register_lock_user(session, user, wall_ms()):
                         return _describe_other_node(resource.name, other), False
                     self._rows[resource.name] = user

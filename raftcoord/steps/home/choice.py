@@ -134,9 +134,8 @@ class Home:
 
         The store may never be needed, or its SQLite file may not exist yet.
         """
-        if self.resources:
-            with suppress(RaftcoordError):
-                self.open_in_background()
+        with suppress(RaftcoordError):
+            self.open_in_background()
 
     def open_in_background(self) -> Store:
         """Like ``open``, but also log the SQL of a refused migration once, because the error reaches no user."""

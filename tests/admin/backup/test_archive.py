@@ -724,7 +724,7 @@ def with_decisions_at(config: Config, times_ms: list[int]) -> Path:
 
 
 def recover_at(now_ms: int, config: Config, *command: str) -> Result:
-    with mock.patch.object(cli_backup, "_now_ms", return_value=now_ms):
+    with mock.patch.object(cli_backup, "wall_ms", return_value=now_ms):
         return CliRunner().invoke(main, [*command, "--ahead", "0", "-y", "-o", "json", "-c", str(config.path)])
 
 
