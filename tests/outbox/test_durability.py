@@ -236,8 +236,10 @@ def test_only_transient_rabbitmq_queue_gets_no_message(start: Start) -> None:
 
     broker.control("set_permissions", "guest", "^$", ".*", "^$")
     with closing(broker_for(broker.url)) as adapter:
+        assert "the configure permission" in refusal(adapter)
+    assert ACCEPT in check_target("orders", broker.url, "topic")[0].what
+    with closing(broker_for(broker.url + ACCEPT)) as adapter:
         adapter.send(message())
-    assert "needs the configure permission" in check_target("orders", broker.url, "topic")[0].what
 
 
 def test_kafka_topic_is_created_only_on_request() -> None:

@@ -115,7 +115,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         await self._check_queue(self._routing_key or topic)
 
     async def _check_queue(self, name: str) -> None:
-        """Raise NotDelivered if the queue is missing, and TargetBusy if it is transient.
+        """Raise NotDelivered if the queue is missing, and TargetBusy if it is transient or cannot be checked.
 
         AMQP cannot read a queue's properties. But RabbitMQ compares a declaration with the queue: first ``durable``,
         then ``auto_delete``, then the arguments. Two transient declarations that differ only in ``auto_delete``
@@ -130,6 +130,11 @@ class RabbitMqExchange(common.AsyncAdapter):
         if isinstance(passive, self._errors.ChannelNotFoundEntity):
             raise NotDelivered(f"RabbitMQ has no queue {name!r}: declare it")
         first = await self._declare_queue(name, auto_delete=False, arguments=_INVALID_ARGUMENTS)
+        if isinstance(first, self._errors.ChannelAccessRefused):
+            raise TargetBusy(
+                f"the relay cannot check that the RabbitMQ queue {name!r} is durable. Give the relay's user the "
+                f"configure permission for it. To send without the check, {HOW_TO_ACCEPT_RISK}"
+            )
         second = await self._declare_queue(name, auto_delete=True, arguments=_INVALID_ARGUMENTS)
         is_exclusive = isinstance(passive, self._errors.ChannelLockedResource)
         if is_exclusive or str(first) != str(second):
@@ -138,8 +143,6 @@ class RabbitMqExchange(common.AsyncAdapter):
                 "deletes its messages, so first let its consumers finish. Then declare it again as a quorum queue. On "
                 f"a laptop, {HOW_TO_ACCEPT_RISK} to accept the risk"
             )
-        if isinstance(first, self._errors.ChannelAccessRefused):
-            self.unchecked = "the right to publish, and the queue's durability, which needs the configure permission"
         self._next_queue_checks[name] = now + _QUEUE_CHECK_INTERVAL_S
 
     async def _declare_queue(self, name: str, **options: Any) -> Exception | None:
