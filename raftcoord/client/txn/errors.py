@@ -5,7 +5,7 @@ from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.decision import Decision
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.time_limits import TimeLimits
-from raftcoord.databases.error_descriptions import mark_quoted, quote_error
+from raftcoord.databases.error_descriptions import ErrorText, mark_quoted, quote_error
 from raftcoord.databases.failures import as_aborted, is_driver_error
 from raftcoord.databases.protocols import (
     BranchEnded,
@@ -35,7 +35,9 @@ class TransactionErrors:
     def set_rollback_only(self, error: RaftcoordError) -> None:
         """Mark the transaction rollback-only, so that it aborts even if the application catches ``error``."""
         reason = make_abort_reason(error)
-        self._rollback_only.set(Aborted(self._txid, reason.reason, reason.branch, reason.cause, reason.code))
+        text = ErrorText(error.reason if isinstance(error, Aborted) else str(error), reason.reason)
+        aborted = Aborted(self._txid, str(text), reason.branch, reason.cause, reason.code)
+        self._rollback_only.set(mark_quoted(aborted, text))
 
     def convert(self, error: RaftcoordError, branch: EnlistedBranch | None) -> RaftcoordError:
         """Return the exception that the application receives for an ``error`` that prevented the commit."""

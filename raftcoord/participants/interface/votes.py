@@ -10,10 +10,11 @@ import logging
 from typing import Final
 
 from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_reason
+from raftcoord._internal.logs.sanitize import sanitize
 from raftcoord.api.payloads import ResultTooLarge
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
-from raftcoord.databases.error_descriptions import describe_error, describe_violation
+from raftcoord.databases.error_descriptions import describe_error, describe_violation, quote_error
 from raftcoord.errors import AbortCause, RaftcoordError, validate_code
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.types import TxId, Vote, VoteKind
@@ -44,6 +45,8 @@ class VoteNo(Exception):
 
 def refusal_vote(refusal: VoteNo, participant: str) -> Vote:
     """Return the no vote for a VoteNo that one of ``participant``'s functions raised."""
+    if refusal.__cause__ is not None:  # such as a validator's exception, whose text the reason omits
+        _log.info("participant %s votes no because of %s", participant, sanitize(quote_error(refusal.__cause__)))
     reason = str(refusal) or f"participant {participant} gave no reason"
     vote = Vote.no(reason, cause=refusal.cause)
     return vote._replace(code=refusal.code) if isinstance(refusal.code, str) else vote

@@ -26,7 +26,7 @@ from raftcoord._internal.logs.sanitize import RateLimitedLogger
 from raftcoord.api.payloads import ResultTooLarge, validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import COPY_ADVICE, TABLE, Action, Ask, BranchState, Rule
-from raftcoord.databases.error_descriptions import describe_error
+from raftcoord.databases.error_descriptions import describe_error, mark_quoted
 from raftcoord.databases.failures import group_members, transient_cause
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError, broken
 from raftcoord.participants.interface import (
@@ -584,11 +584,12 @@ class ManagedParticipant(SeveralClusters):
             what = "result"
             result = stored.decode_return_value()
         except (DoesNotFit, VoteNo) as error:
-            raise ParticipantFailed(
+            failure = ParticipantFailed(
                 f"the stored {what} of transaction {request.txid} no longer matches its class ({error}), so "
                 f"{function} was not called. The branch is finished when an instance of participant {self._name} "
                 "has a class that fits. Give new fields a default, and keep the old ones"
-            ) from None
+            )
+            raise mark_quoted(failure, "") from None
         return payload, result
 
     def _convert_stored_payload(self, payload: Payload) -> Any:

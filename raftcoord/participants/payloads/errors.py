@@ -12,17 +12,16 @@ MEMBER_KEY: Final = "[member]"
 
 _MASK: Final = "***"
 _NAME: Final = re.compile(r"[^\W\d][\w-]{0,39}")
-_WHOLE_WORD_LENGTH_MAX: Final = 3
-"""A value of up to this length is masked only as a whole word, because it occurs in other words by chance."""
 
 _PYDANTIC_LABELS: Final = frozenset({"[key]", "bool", "bytes", "float", "int", "str"})
 """The parts of an error's location that pydantic adds, mostly for the members of a union."""
-_PYDANTIC_CUSTOM_TYPES: Final = ("assertion_error", "value_error")
 _PYDANTIC_INPUT_PARAMETERS: Final = ("encoding_error", "error", "tag", "tz_actual")
 """The parameters of pydantic's own messages that come from the input. The others come from the class."""
 
 _MSGSPEC_WITHOUT_VALUES: Final = ("Expected `", "Object missing required field `")
-"""The messages that need no masking. It could hide a limit that happens to equal a value."""
+"""The messages that quote only the class."""
+_MSGSPEC_UNKNOWN_FIELD: Final = re.compile(r"Object contains unknown field `(.*?)`")
+_MSGSPEC_PATH: Final = re.compile(r" - at (`key` in )?`\$[^`]*`$")
 
 
 def show_name(key: object) -> str:
@@ -36,44 +35,14 @@ def describe_type(value: object) -> str:
     return "null" if value is None else names.get(type(value), type(value).__name__)
 
 
-def mask_values(text: str, sent: object) -> str:
-    """Return the message of a validator without the values in ``sent``.
-
-    The message is usually the programmer's advice to the caller. But it can also come from a call such as ``int``,
-    which quotes its argument.
-    """
-    lowered = text.lower()
-    quoted = {each for each in _list_spellings(sent) if each and each.lower() in lowered}
-    patterns = [
-        re.escape(each) if len(each) > _WHOLE_WORD_LENGTH_MAX else rf"(?<!\w){re.escape(each)}(?!\w)"
-        for each in sorted(quoted, key=len, reverse=True)
-    ]
-    return re.sub("|".join(patterns), _MASK, text, flags=re.IGNORECASE) if patterns else text
-
-
-def _list_spellings(sent: object) -> Iterator[str]:
-    if isinstance(sent, dict):
-        yield from (str(key) for key in sent if show_name(key) != key)
-        sent = list(sent.values())
-    if isinstance(sent, list):
-        for each in sent:
-            yield from _list_spellings(each)
-    elif isinstance(sent, str):
-        yield from (sent.strip(), repr(sent)[1:-1], repr(sent[:100])[1:-1])  # int() quotes only the start
-    elif isinstance(sent, bytes):
-        yield from (repr(sent)[2:-1], sent.decode(errors="replace"))
-    elif sent is not None and not isinstance(sent, bool):
-        yield str(sent)
-
-
-def describe_pydantic_error(error: Any, sent: object, declared: Collection[str]) -> str:
+def describe_pydantic_error(error: Any, declared: Collection[str]) -> str:
     """Describe a ValidationError. ``declared`` has the names of the fields and classes; other keys are data."""
     problems = []
     for problem in error.errors():
         path = [_show_part(part, declared) for part in problem["loc"] if part != MEMBER_KEY]
         if problem["type"] in ("extra_forbidden", "unexpected_keyword_argument"):
             path[-1] = show_name(problem["loc"][-1])
-        problems.append(f"{'.'.join(path) or 'the payload'}: {_describe_problem(problem, sent)}")
+        problems.append(f"{'.'.join(path) or 'the payload'}: {_describe_problem(problem)}")
     return "; ".join(dict.fromkeys(problems))
 
 
@@ -96,19 +65,19 @@ def _show_part(part: Any, declared: Collection[str]) -> str:
     return str(part) if isinstance(part, int) or part in declared or part in _PYDANTIC_LABELS else "*"
 
 
-def _describe_problem(problem: dict[str, Any], sent: object) -> str:
-    message: str = problem["msg"]
-    if problem["type"] in _PYDANTIC_CUSTOM_TYPES or "url" not in problem:  # only pydantic's own errors have a page
-        return mask_values(message, [problem["input"], sent])
-    parameters = problem.get("ctx", {})
-    for name in _PYDANTIC_INPUT_PARAMETERS:
-        if quoted := str(parameters.get(name, "")):
-            message = message.replace(f"'{quoted}'", _MASK, 1) if name == "tag" else message.replace(quoted, _MASK)
-    return message.removesuffix(f", {_MASK}")
+def _describe_problem(problem: dict[str, Any]) -> str:
+    is_custom = "url" not in problem  # only pydantic's own errors have a page
+    if is_custom or problem.get("ctx", {}).keys() & _PYDANTIC_INPUT_PARAMETERS:
+        return f"Invalid value ({problem['type']})"
+    return str(problem["msg"])
 
 
-def describe_msgspec_error(error: Exception, sent: object) -> str:
+def describe_msgspec_error(error: Exception) -> str:
     """Describe a ValidationError. It has only a message, whose path omits the keys of dicts."""
     message = str(error)
-    is_from_class = error.__cause__ is not None  # raised by a __post_init__
-    return message if message.startswith(_MSGSPEC_WITHOUT_VALUES) and not is_from_class else mask_values(message, sent)
+    path = found[0] if (found := _MSGSPEC_PATH.search(message)) else ""
+    if error.__cause__ is not None:  # raised by a __post_init__
+        return f"Invalid value ({type(error.__cause__).__name__}){path}"
+    if unknown := _MSGSPEC_UNKNOWN_FIELD.match(message):
+        return f"Object contains unknown field `{show_name(unknown[1])}`{path}"
+    return message if message.startswith(_MSGSPEC_WITHOUT_VALUES) else f"Invalid value{path}"

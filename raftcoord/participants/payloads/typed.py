@@ -129,7 +129,7 @@ def _make_struct_reader(kind: Any, *, is_lenient: bool) -> Callable[[Payload], A
         try:
             made = msgspec.convert(payload, kind, str_keys=True)
         except msgspec.ValidationError as error:
-            raise VoteNo(errors.describe_msgspec_error(error, payload)) from None
+            raise VoteNo(errors.describe_msgspec_error(error)) from error
         if not is_lenient and (reason := next(unknown_fields.list_ignored_fields(info, payload), "")):
             ignored_keys.record([reason])
         return made
@@ -167,7 +167,7 @@ def _make_model_reader(kind: Any, *, is_lenient: bool, is_nested: bool) -> Calla
         try:
             made, ignored = validate(payload)
         except ValidationError as error:
-            raise VoteNo(errors.describe_pydantic_error(error, payload, declared)) from None
+            raise VoteNo(errors.describe_pydantic_error(error, declared)) from error
         if ignored:
             holder, path = ignored[0]
             ignored_keys.record([errors.describe_ignored_key(holder, path, payload, declared)])
@@ -270,7 +270,7 @@ def _make_nested_reader(read_whole: Callable[[Payload], Any]) -> Reader:
         try:
             made, reasons = ignored_keys.collect(read_whole, value)
         except VoteNo as refused:
-            raise VoteNo(f"{where}: {refused}", refused.code) from None
+            raise VoteNo(f"{where}: {refused}", refused.code) from refused.__cause__
         ignored_keys.record(f"{where}: {reason}" for reason in reasons)
         return made
 
@@ -311,7 +311,7 @@ def _make_union_reader(members: list[tuple[Any, Reader]]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) in certain_types:
             return value
-        reasons = []
+        refusals = []
         partial_matches: list[tuple[Any, list[Any]]] = []
         for kind, read_member in members:
             if partial_matches and not _has_payload_class(kind):
@@ -319,13 +319,14 @@ def _make_union_reader(members: list[tuple[Any, Reader]]) -> Reader:
             try:
                 made, ignored = ignored_keys.collect(read_member, value, where)
             except VoteNo as refused:
-                reasons.append(str(refused))
+                refusals.append(refused)
                 continue
             if not ignored:
                 return made
             partial_matches.append((made, ignored))
         if not partial_matches:
-            raise VoteNo("; or ".join(reasons))
+            cause = next((each.__cause__ for each in refusals if each.__cause__), None)
+            raise VoteNo("; or ".join(map(str, refusals))) from cause
         made, ignored = partial_matches[0]
         ignored_keys.record(ignored)
         return made
@@ -397,7 +398,7 @@ class _DataclassReader:
         try:
             return self._kind(**parsed)
         except (ValueError, TypeError) as error:  # raised by its __post_init__
-            raise self._make_refusal(error, value, where) from None
+            raise self._make_refusal(error, where) from error
 
     def accepts_as_they_are(self, items: list[Payload]) -> bool:
         """Return whether all ``items`` are valid, and have only values that need no conversion.
@@ -425,12 +426,14 @@ class _DataclassReader:
             for item in items:
                 made.append(self._kind(**item))
         except (ValueError, TypeError) as error:
-            raise self._make_refusal(error, items[len(made)], f"{where}[{len(made)}]") from None
+            raise self._make_refusal(error, f"{where}[{len(made)}]") from error
         return made
 
-    def _make_refusal(self, error: Exception, sent: Payload, where: str) -> VoteNo:
-        reason = _describe_refusal(self._kind, error, sent)
-        return VoteNo(reason or f"{where or 'the payload'} is refused by {self._kind.__name__}")
+    def _make_refusal(self, error: Exception, where: str) -> VoteNo:
+        if type(error).__module__.startswith("pydantic_core") and hasattr(error, "errors"):
+            reason = errors.describe_pydantic_error(error, unknown_fields.list_declared_names(self._kind))
+            return VoteNo(f"{where}: {reason}" if where else reason)
+        return VoteNo(f"{where or 'the payload'} is refused by {self._kind.__name__} with {type(error).__name__}")
 
 
 def _make_dataclass_reader(kind: type, build: _Build) -> _DataclassReader:
@@ -446,10 +449,3 @@ def _make_dataclass_reader(kind: type, build: _Build) -> _DataclassReader:
             annotation = hints[field.name]
             reader.add_field(field, annotation, _make_reader(annotation, f"{kind.__name__}.{field.name}", build))
     return reader
-
-
-def _describe_refusal(kind: type, error: Exception, sent: Payload) -> str:
-    """Describe the error that the constructor of a dataclass has raised."""
-    if type(error).__module__.startswith("pydantic_core") and hasattr(error, "errors"):
-        return errors.describe_pydantic_error(error, sent, unknown_fields.list_declared_names(kind))
-    return errors.mask_values(str(error), sent)

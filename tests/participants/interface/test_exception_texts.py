@@ -25,6 +25,7 @@ from raftcoord._internal.logs.sanitize import sanitize_error
 from raftcoord.api import operations
 from raftcoord.background.resolver import resolving
 from raftcoord.client.txn.abort_reason import make_abort_reason
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.databases.protocols import CannotPrepare, ConnectionLost
 from raftcoord.errors import Aborted, Refused, Unavailable
 from raftcoord.outbox.interface import NotDelivered
@@ -129,6 +130,23 @@ def test_json_fields_after_url_are_kept() -> None:
 
 def test_refusal_of_job_is_stored_as_written() -> None:
     assert format_error(Refused("see https://example.com/terms")).endswith("https://example.com/terms")
+
+
+def test_own_error_omits_secret_of_url() -> None:
+    error = Unavailable(f"https://shop:{SECRET}@example.com/charge?key={SECRET} returned 503")
+    assert describe_error(error) == "https://example.com returned 503"
+
+
+@pytest.mark.parametrize("code", [1062, 2002, 40012])
+def test_providers_error_is_not_mistaken_for_a_databases(code: int) -> None:
+    assert describe_error(type("Error", (Exception,), {})(code, SECRET)) == "Error"
+
+
+@pytest.mark.parametrize("form", ["{!s:.10}", "{!r}", "{.args}"])
+def test_message_with_changed_quote_is_omitted(form: str) -> None:
+    error = Unavailable(form.format(cause := make_error("Provider")))
+    error.__context__ = cause
+    assert describe_error(error) == "Unavailable: ProviderError"
 
 
 class Tap:

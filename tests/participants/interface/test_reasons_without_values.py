@@ -17,10 +17,11 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import raftcoord.testing
+from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Prepare
 from raftcoord.participants.interface.outages import DatabaseBusy
-from raftcoord.participants.interface.votes import failure_vote
+from raftcoord.participants.interface.votes import failure_vote, refusal_vote
 from raftcoord.participants.payloads.typed import VoteNo, make_payload_reader
 from raftcoord.participants.steps import RemoteStep
 from raftcoord.types import TxId
@@ -72,7 +73,7 @@ def test_key_that_is_no_name_is_not_quoted(library: str) -> None:
 def test_union_tag_is_not_quoted() -> None:
     card, cash = (pydantic.create_model(name, kind=(Literal[name], ...)) for name in ("card", "cash"))
     model = LIBRARIES["pydantic"](Annotated[card | cash, pydantic.Field(discriminator="kind")])
-    assert "'card', 'cash'" in refuse(model, {"card": {"kind": SECRET}})
+    assert "card: Invalid value (union_tag_invalid)" in refuse(model, {"card": {"kind": SECRET}})
     card, cash = (msgspec.defstruct(name, [], tag=name) for name in ("card", "cash"))
     assert "$.card.type" in refuse(LIBRARIES["msgspec"](card | cash), {"card": {"type": SECRET}})
 
@@ -82,16 +83,35 @@ def test_limit_is_named_even_if_it_equals_the_value() -> None:
     assert "<= 5" in refuse(LIBRARIES["msgspec"](list[Annotated[int, msgspec.Meta(le=5)]]), {"card": [5, 4242]})
 
 
-def test_value_is_masked_in_a_validators_message() -> None:
-    namespace = {"__post_init__": lambda self: int(self.card)}
+def test_validators_message_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
+    def parse(card: str) -> int:
+        return int(card.replace(" ", ""))
+
+    namespace = {"__post_init__": lambda self: parse(self.card)}
     dataclass = dataclasses.make_dataclass("Charge", [("card", str)], namespace=namespace)
+    caplog.set_level("INFO")
     for kind in (
         dataclass,
-        pydantic.dataclasses.dataclass(dataclass),
+        pydantic.dataclasses.dataclass(dataclasses.make_dataclass("Charge", [("card", str)], namespace=namespace)),
         msgspec.defstruct("Charge", [("card", str)], namespace=namespace),
-        LIBRARIES["pydantic"](Annotated[str, pydantic.AfterValidator(int)]),
+        LIBRARIES["pydantic"](Annotated[str, pydantic.AfterValidator(parse)]),
     ):
-        assert "invalid literal for int() with base 10: '***'" in refuse(kind, {"card": SECRET})
+        order = dataclasses.make_dataclass("Order", [("charge", kind | None)])
+        with pytest.raises(VoteNo) as refused:
+            make_payload_reader(order)({"charge": {"card": "x 42 42"}})
+        caplog.clear()
+        reason = str(refusal_vote(refused.value, "cards").reason)
+        assert reason.startswith("charge")
+        assert "42" not in reason
+        assert SECRET in caplog.text
+
+
+def test_validators_refusal_is_sent_whole() -> None:
+    def check(card: str) -> None:
+        raise VoteNo("the card has expired")
+
+    model = LIBRARIES["pydantic"](Annotated[str, pydantic.AfterValidator(check)])
+    assert refuse(model, {"card": SECRET}) == "the card has expired"
 
 
 class Cards(DatabaseParticipant):
@@ -131,7 +151,7 @@ def test_database_error_is_named_without_values(
         assert "number" in vote(cards, f"INSERT INTO cards VALUES ('{SECRET}', 1)")
         assert "cents" in vote(cards, "INSERT INTO cards VALUES ('y4242', NULL)")
         assert "is_positive" in vote(cards, "INSERT INTO cards VALUES ('y4242', -4242)")
-        assert "missing" in vote(cards, "INSERT INTO missing VALUES (4242)") or server == "sqlite"
+        assert "table does not exist" in vote(cards, "INSERT INTO missing VALUES (4242)") or server == "sqlite"
         assert "see the log" in vote(cards, f"{SECRET} FROM cards")
     assert SECRET in caplog.text
 
@@ -183,6 +203,16 @@ def test_deferred_violation_is_named_without_values(postgresql: Any) -> None:
         assert "P0001" in vote(cards, "UPDATE cards SET number = 'y4242'")
 
 
+@pytest.mark.parametrize("server", ["postgresql", "mariadb"])
+def test_raised_message_is_not_quoted_with_a_standard_code(server: str, request: pytest.FixtureRequest) -> None:
+    statement = {
+        "postgresql": f"DO $$ BEGIN RAISE '{SECRET}' USING ERRCODE = '42501'; END $$",
+        "mariadb": f"SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO = 1142, MESSAGE_TEXT = '{SECRET}'",
+    }[server]
+    with closing(Cards("cards", request.getfixturevalue(server).create_database(new_database()))) as cards:
+        assert "permission denied" in vote(cards, statement)
+
+
 @pytest.mark.cluster
 def test_deferred_triggers_message_reaches_the_program_but_not_the_ledger(postgresql: Any) -> None:
     url = postgresql.create_database(new_database())
@@ -222,9 +252,10 @@ def test_parameters_of_a_blocked_statement_are_not_quoted(tmp_path: Path) -> Non
 
     url = f"sqlite:///{tmp_path}/cards.db"
     cards = type("Blocked", (Cards,), {"reserve": reserve})("cards", url)
-    with closing(cards), pytest.raises(DatabaseBusy, match="database is locked") as busy:
+    with closing(cards), pytest.raises(DatabaseBusy, match="lock wait has timed out") as busy:
         cards.prepare(TxId.new(), "y4242")
     assert "y4242" not in str(busy.value)
+    assert describe_error(busy.value) == str(busy.value)
 
 
 def test_returned_text_is_not_quoted(tmp_path: Path) -> None:

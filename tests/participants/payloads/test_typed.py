@@ -30,7 +30,7 @@ class Cart:
 
     def __post_init__(self) -> None:
         if not self.lines:
-            raise ValueError("the cart is empty")
+            raise VoteNo("the cart is empty")
 
 
 GOOD = {"customer": "alice", "lines": [{"item": "tea"}, {"item": "cup", "count": 2}]}
