@@ -8,6 +8,7 @@ from raftcoord import limits
 from raftcoord._internal.concurrency.user_code import call_blocking, check_signature
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.functions import orm_sessions, values
+lazy from raftcoord.databases.database import Database
 
 _SYNC_ONLY_ADVICE: Final = "pass plain functions to job_context"
 CHANGED_PATH_MESSAGE: Final = (
@@ -53,10 +54,10 @@ def job_context[T](
     HOOKS[name] = _ContextHook(save, restore, required)
 
 
-def may_set_search_path() -> bool:
-    """Return whether a required hook may choose a job's schema. raftcoord's own hooks, such as Flask's, do not."""
+def get_changed_path_query(database: Database) -> str:
+    """Return ``StepSql.changed_path``, or "" if a required hook may choose the schema. raftcoord's own hooks do not."""
     modules = (str(getattr(hook.restore, "__module__", "")) for hook in HOOKS.values() if hook.is_required)
-    return any(not each.startswith("raftcoord.") for each in modules)
+    return database.statements.steps.changed_path if all(each.startswith("raftcoord.") for each in modules) else ""
 
 
 def serialize_current() -> str | None:
