@@ -1,7 +1,7 @@
 """SQLAlchemy's own session, whose databases commit one at a time."""
 
 import asyncio
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -94,3 +94,31 @@ def test_task_does_not_run_without_write_to_other_database(shop: Shop) -> None:
         with pytest.raises(sa.exc.OperationalError if other.kind == "mariadb" else LocalProtocolError):
             session.commit()
     assert (StepWorker(get_home(client)).run_pending(), len(ran), other.balance()) == ([], 1, before - 1)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_lock_or_failed_read_beside_task_is_not_a_write(shop: Shop) -> None:
+    ran.clear()
+    client = shop.new_client(resources={"stock": shop.stock.url})
+    with plain_engine_of(shop.orders).connect() as other, orm.Session(plain_engine_of(shop.stock)) as session:
+
+        def commit_after(sql: str) -> None:
+            with session.begin():
+                with suppress(sa.exc.DataError):
+                    session.execute(sa.text(sql), bind_arguments={"bind": other})
+                after_commit(client, session, note)
+
+        for sql in ("SELECT * FROM accounts FOR UPDATE", "LOCK TABLE accounts", "SELECT 1 / 0"):
+            commit_after(sql)
+        for sql in (SPEND, "TRUNCATE accounts", "DROP TABLE accounts"):
+            with pytest.raises(LocalProtocolError, match="second database"):
+                commit_after(sql)
+            other.rollback()
+        assert not other.dispatch.commit
+    assert (StepWorker(get_home(client)).run_pending(), len(ran)) == ([], 3)
+
+
+def test_unrelated_connections_get_no_listeners() -> None:
+    with orm.Session() as session:
+        connections = [session.connection({"bind": sa.create_engine("sqlite://", poolclass=sa.NullPool)}) for _ in "ab"]
+        assert not any(each.dispatch.commit for each in connections)

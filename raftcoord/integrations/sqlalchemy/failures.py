@@ -38,7 +38,7 @@ def add_sqlalchemy_class(error: Aborted, transaction: SessionTransaction) -> Exc
 def convert_refused_commit(error: DBAPIError, transaction: SessionTransaction, atomic: Atomic) -> Aborted | None:
     """Return ``error`` as Aborted if PostgreSQL has refused SQLAlchemy's own commit of a single connection."""
     entries = set(internals.connections_of(transaction).values())
-    if len(entries) != 1 or error.connection_invalidated or not (code := _sqlstate(error)).startswith(_REFUSAL_CODES):
+    if len(entries) != 1 or error.connection_invalidated or not (code := sqlstate(error)).startswith(_REFUSAL_CODES):
         return None
     ((connection, begun, *_),) = entries
     attached = Attached.of(connection.dialect)
@@ -51,7 +51,7 @@ def convert_refused_commit(error: DBAPIError, transaction: SessionTransaction, a
     return made
 
 
-def _sqlstate(error: DBAPIError) -> str:
+def sqlstate(error: DBAPIError) -> str:
     fields = next(iter(getattr(error.orig, "args", ())), None)
     if isinstance(fields, dict):  # pg8000
         return str(fields.get("C"))

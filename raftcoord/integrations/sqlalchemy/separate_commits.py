@@ -5,80 +5,98 @@ its connections one at a time, in no fixed order. The check runs at the first of
 can still write or connect.
 """
 
-from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, RootTransaction, event, orm
+from sqlalchemy import Connection, RootTransaction, event, exc, orm
 
+from raftcoord.databases.application_writes import COUNT_WRITES, FIND_WRITE
+from raftcoord.databases.postgresql.dialect import FAILED_TRANSACTION
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals, uncommitted
 from raftcoord.integrations.sqlalchemy.atomic import Attached, is_shared
+from raftcoord.integrations.sqlalchemy.failures import sqlstate
 from raftcoord.integrations.sqlalchemy.session import Session
 
 _HOME_ATTRIBUTE: Final = "_raftcoord_home"
 """The attribute of a root transaction that holds the connection in which it has stored a task."""
-_CHECKED_ATTRIBUTE: Final = "_raftcoord_is_checked"
-_CHANGES_ATTRIBUTE: Final = "_raftcoord_changes"
-"""The attribute of a Connection that holds SQLite's ``total_changes`` at the start of its transaction."""
-_WRITTEN_ATTRIBUTE: Final = "_raftcoord_is_written"
-"""The attribute of a Connection that is true after a write in MariaDB or MySQL, whose servers do not report one."""
+_WRITES_ATTRIBUTE: Final = "_raftcoord_writes"
+"""The attribute of a Connection that holds its count of writes at the start of its transaction."""
+_REFUSAL: Final = (
+    "nothing was committed, because this session would commit {} separately, so a failure could leave only some of "
+    "them. Use sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=client), or commit between them"
+)
 
 
 def record_home(transaction: orm.SessionTransaction, connection: Connection) -> None:
     """Record that the root ``transaction`` has stored a task through ``connection``."""
-    setattr(transaction, _HOME_ATTRIBUTE, connection)
+    if not hasattr(transaction, _HOME_ATTRIBUTE):
+        setattr(transaction, _HOME_ATTRIBUTE, connection)
+        _watch_commits(transaction)
 
 
 @event.listens_for(orm.Session, "after_begin")
 def _after_begin(session: orm.Session, transaction: orm.SessionTransaction, connection: Connection) -> None:
     if isinstance(session, Session) or transaction.parent is not None:
         return
-    if connection.dialect.name == "sqlite":
-        setattr(connection, _CHANGES_ATTRIBUTE, _count_changes(connection))
-    elif connection.dialect.name != "postgresql" and _needs_atomic_commit(connection):
-        setattr(connection, _WRITTEN_ATTRIBUTE, False)
-        if not event.contains(connection, "after_cursor_execute", _record_write):
-            event.listen(connection, "after_cursor_execute", _record_write)
-    if len(connections := dict(_list_committed(transaction))) > 1:
-        for each in connections:
-            event.listen(each, "commit", partial(_before_commit, transaction), insert=True)
+    name = connection.dialect.name
+    if name == "sqlite" or (name != "postgresql" and _needs_atomic_commit(connection)):  # SQLite's count is free
+        setattr(connection, _WRITES_ATTRIBUTE, _count_writes(connection))
+    _watch_commits(transaction)
 
 
-def _list_committed(transaction: orm.SessionTransaction) -> Iterator[tuple[Connection, RootTransaction]]:
-    """Yield the connections that the session commits, except those on which it only releases a savepoint."""
-    for connection, begun, commits, _ in internals.connections_of(transaction).values():
-        if commits and isinstance(begun, RootTransaction):
-            yield connection, begun
+def _watch_commits(transaction: Any) -> None:
+    """Listen to a transaction's connections if they must commit together. The application may keep them afterwards."""
+    begun = _list_committed(transaction)
+    if len(begun) < 2 or not (hasattr(transaction, _HOME_ATTRIBUTE) or sum(map(_needs_atomic_commit, begun)) > 1):
+        return
+
+    def close(*args: Any, **options: Any) -> None:
+        vars(transaction).pop("close", None)  # the cycle would keep the session in memory
+        for each in begun:
+            event.remove(each, "commit", listener)
+        original(*args, **options)
+
+    listener = partial(_before_commit, transaction)
+    original, transaction.close = transaction.close, close
+    for each in begun:
+        event.listen(each, "commit", listener, insert=True)
+
+
+def _list_committed(transaction: orm.SessionTransaction) -> dict[Connection, RootTransaction]:
+    """Return the connections that the session commits, except those on which it only releases a savepoint."""
+    entries = internals.connections_of(transaction).values()
+    return {each: begun for each, begun, commits, _ in entries if commits and isinstance(begun, RootTransaction)}
 
 
 def _needs_atomic_commit(connection: Connection) -> bool:
     return Attached.of(connection.dialect) is not None and not is_shared(connection.dialect)
 
 
-def _count_changes(connection: Connection) -> int:
-    return getattr(connection.connection.driver_connection, "total_changes", 0)
-
-
-def _record_write(connection: Connection, cursor: Any, _sql: str, _values: object, context: Any, _many: bool) -> None:
-    if cursor.rowcount > 0 if cursor.description is None else getattr(context, "is_crud", False):
-        setattr(connection, _WRITTEN_ATTRIBUTE, True)
+def _count_writes(connection: Connection) -> int:
+    if connection.dialect.name == "sqlite":
+        return getattr(connection.connection.driver_connection, "total_changes", 0)
+    return sum(int(count) for _, count in connection.exec_driver_sql(COUNT_WRITES))
 
 
 def _has_written(connection: Connection) -> bool:
-    if connection.dialect.name == "postgresql":
-        return connection.exec_driver_sql("SELECT txid_current_if_assigned()").scalar() is not None
-    if connection.dialect.name == "sqlite":
-        return _count_changes(connection) != getattr(connection, _CHANGES_ATTRIBUTE, 0)
-    return getattr(connection, _WRITTEN_ATTRIBUTE, False)
+    if connection.dialect.name != "postgresql":
+        before = getattr(connection, _WRITES_ATTRIBUTE, None)
+        return before is not None and _count_writes(connection) != before
+    try:
+        return connection.exec_driver_sql(FIND_WRITE).first() is not None
+    except exc.DBAPIError as error:
+        if sqlstate(error) != FAILED_TRANSACTION:
+            raise
+        return False  # after an error that the application has caught, COMMIT stores nothing
 
 
 def _before_commit(transaction: orm.SessionTransaction, _: Connection) -> None:
     is_plain_commit = internals.is_prepared(transaction) and not isinstance(transaction.session, Session)
-    if not is_plain_commit or hasattr(transaction, _CHECKED_ATTRIBUTE):
+    begun = _list_committed(transaction)
+    if not is_plain_commit or not all(each.is_active for each in begun.values()):  # only the first commit checks
         return
-    setattr(transaction, _CHECKED_ATTRIBUTE, True)
-    begun = {each: inner for each, inner in _list_committed(transaction) if not internals.is_autocommit(each)}
+    begun = {each: inner for each, inner in begun.items() if not internals.is_autocommit(each)}
     try:
         _check_attached([each for each in begun if _needs_atomic_commit(each)])
         has_task = any(each.is_pending for each in uncommitted.list_operations(transaction))
@@ -94,21 +112,12 @@ def _before_commit(transaction: orm.SessionTransaction, _: Connection) -> None:
 def _check_attached(connections: list[Connection]) -> None:
     if len(connections) > 1 and len(written := list(filter(_has_written, connections))) > 1:
         names = sorted(str(found.branch) for each in written if (found := Attached.of(each.dialect)))
-        raise LocalProtocolError(
-            f"nothing was committed, because this session would commit its writes to {' and '.join(names)} "
-            "separately, so a failure could leave only some of them. Create the session with "
-            "sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=client), or commit after the "
-            "writes to each database"
-        )
+        raise LocalProtocolError(_REFUSAL.format(f"its writes to {' and '.join(names)}"))
 
 
 def _check_beside_task(others: dict[Connection, RootTransaction]) -> None:
     if any(map(_has_written, others)):
-        raise LocalProtocolError(
-            "nothing was committed, because this session has scheduled a task and written to a second database, so "
-            "the task would run even if that database's commit failed. Use raftcoord's Session or @atomic, or commit "
-            "the other writes before you schedule the task"
-        )
+        raise LocalProtocolError(_REFUSAL.format("a task and its writes to a second database"))
     for connection, begun in others.items():
         if connection.dialect.name not in ("postgresql", "sqlite"):  # a write may be undetected, so it commits first
             try:
