@@ -11,7 +11,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib import admin
 from django.contrib.auth.models import User
-from django.db import connection, connections, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.db.models.signals import post_save
 from django.http import HttpResponse
 from django.test import RequestFactory
@@ -128,6 +128,12 @@ def test_task_does_not_commit_before_write_to_other_database(raftcoord_django: A
             alone("discarded")
             raise KeyError
 
+    def lock_and_fail(fails: bool) -> None:
+        list(Item.objects.using("stock").select_for_update())
+        with suppress(DatabaseError):
+            connections["stock"].cursor().execute("SELECT 1 / 0" if fails else "SELECT 1")
+        alone("read")
+
     announced.clear()
     with pytest.raises(LocalProtocolError, match="separate transaction on 'stock'"):
         serve(lambda _: HttpResponse([Order.objects.create(), alone("refused"), stock_up("refused")]))()
@@ -139,6 +145,11 @@ def test_task_does_not_commit_before_write_to_other_database(raftcoord_django: A
     raftcoord_django.settle()
     assert (sorted(announced), items()) == (["commits last", "decorated"], [])
     assert {each.name for each in Item.objects.using("stock")} == {"no task", "decorated", "commits first"}
+    if connection.vendor == "postgresql":
+        serve(lambda _: HttpResponse(lock_and_fail(False)))()
+        serve(lambda _: HttpResponse(lock_and_fail(True)))()
+        raftcoord_django.settle()
+        assert announced.count("read") == 2
 
 
 def test_other_database_is_refused_in_django_transaction(sent: Sent) -> None:

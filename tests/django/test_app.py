@@ -118,6 +118,52 @@ def test_after_commit_works_before_tables_exist(kind: str, tmp_path: Path, reque
         shop.run("manage.py", "raftcoord", "down")
 
 
+THREE_ALIASES = """
+import django, pytest
+from django.conf import settings
+from django.db import connections
+from django.http import HttpResponse
+from django.test import Client
+from django.urls import path
+from raftcoord import LocalProtocolError, task
+
+aliases = ("default", "orders", "stock")
+entry = {"ENGINE": "django.db.backends.sqlite3", "ATOMIC_REQUESTS": True}
+settings.configure(
+    ALLOWED_HOSTS=["*"],
+    ROOT_URLCONF="__main__",
+    INSTALLED_APPS=["raftcoord.django"],
+    DATABASES={alias: entry | {"NAME": f"{alias}.db"} for alias in aliases},
+    RAFTCOORD={"URL": "none", "WORKER": False, "HOME": "orders", "DATABASES": ["orders"]},
+)
+django.setup()
+from raftcoord.django import tx
+
+@task
+def note(key): ...
+
+def run(sql, aliases=aliases):
+    return [len(connections[alias].cursor().execute(sql).fetchall()) for alias in aliases]
+
+def buy(request):
+    run("INSERT INTO sales VALUES (1)", request.GET)
+    tx.after_commit(note)
+    return HttpResponse()
+
+urlpatterns = [path("", buy)]
+run("CREATE TABLE sales (amount)")
+with pytest.raises(LocalProtocolError, match="separate transaction on 'stock'"):
+    Client().post("/?default&orders&stock")
+assert run("SELECT * FROM sales") == [0, 0, 0]
+Client().post("/?default&orders")
+assert run("SELECT * FROM sales") == [1, 1, 0]
+"""
+
+
+def test_task_is_refused_before_any_alias_of_the_request_commits(tmp_path: Path) -> None:
+    Example(tmp_path).run("-c", THREE_ALIASES)
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("suite", upstream.SUITES)
 def test_atomic_passes_tests_of_other_projects(suite: str) -> None:
