@@ -535,7 +535,7 @@ class ManagedParticipant(SeveralClusters):
         if not is_stopped:
             return
         if local is None:
-            raise FunctionCancelled(why)
+            raise mark_quoted(FunctionCancelled(why), "")
         raise TransactionEnded(request, votes.late_vote(why) if is_first else ParticipantFailed(why))
 
     def _call_second_phase(
