@@ -8,7 +8,8 @@ The application's client also serves other threads. There, only the ``db`` that 
 operation belongs to a function.
 """
 
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -20,6 +21,9 @@ from raftcoord.errors import LocalProtocolError
 _SESSION: Final = ContextVar[Any]("raftcoord MongoDB session", default=None)
 OWN_OPERATION: Final = sentinel("OWN_OPERATION")
 """Takes the place of the session while raftcoord itself uses the client."""
+_GUARDED: Final[dict[int, Any]] = {}
+"""The clients of the open participants, keyed by the id of their ``db``. Several can share a client."""
+_GUARDED_LOCK: Final = threading.Lock()
 
 
 @contextmanager
@@ -32,18 +36,28 @@ def require_session(session: object) -> Iterator[None]:
         _SESSION.reset(token)
 
 
-def guard_database(db: Any, *, is_own_client: bool) -> None:
-    """Add the checks to ``db``, which is only for the functions, and to its client."""
+def guard_database(db: Any, *, is_own_client: bool) -> Callable[[], None]:
+    """Add the checks to ``db``, which is only for the functions, and to its client. The result restores the client."""
     client = db.client
     if "_client" not in vars(db) or not all(hasattr(client, name) for name in ("_tmp_session", "_get_bound_session")):
         raise versions.make_unsupported_error("pymongo", "a way to check the session of each operation")
-    client._tmp_session = partial(_check_session, client, is_own_client)
+    with _GUARDED_LOCK:
+        _GUARDED[id(db)] = client
+        client._tmp_session = partial(_check_session, client, is_own_client)
     # Outside a function, ``db`` gets a second view of the client. A cursor still needs that to close.
     members = {"_tmp_session": property(_refuse_without_session), "__del__": lambda _: None}
     view: Any = object.__new__(type(type(client).__name__, (type(client),), members))
     view.__dict__ = vars(client)
     select_client = property(lambda _: view if _SESSION.get() is None else client)
     db.__class__ = type(type(db).__name__, (type(db),), {"_client": select_client})
+    return partial(_release_client, db)
+
+
+def _release_client(db: Any) -> None:
+    with _GUARDED_LOCK:
+        client = _GUARDED.pop(id(db), None)
+        if client is not None and not any(each is client for each in _GUARDED.values()):
+            del client._tmp_session
 
 
 def _check_session(client: Any, is_own_client: bool, session: Any) -> Any:
@@ -53,7 +67,8 @@ def _check_session(client: Any, is_own_client: bool, session: Any) -> Any:
     if required not in (None, OWN_OPERATION) and (session or client._get_bound_session()) is not required:
         raise LocalProtocolError(
             "a participant's function cannot use another MongoDB session, because its writes would remain after a "
-            "rollback. The operation was not sent. Remove `session=` and any transaction that the function starts"
+            "rollback. The operation was not sent. Remove `session=` and any transaction that the function starts. "
+            "For GridFS and other reads that a transaction does not allow, use a second client with its own `session=`"
         )
     return type(client)._tmp_session(client, session)
 
