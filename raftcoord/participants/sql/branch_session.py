@@ -3,30 +3,26 @@
 It is outside participants/sqlalchemy/, so that ``adopt`` can recognise it without loading that package.
 """
 
-from typing import Any, NoReturn
+from typing import Any
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session
 
-from raftcoord.errors import LocalProtocolError
+from raftcoord.participants.sql.read_only import Call
 
 
 class BranchSession(Session):
     """Uses the branch's connection instead of the default engine, and only reads from other engines."""
 
     branch_connection: Connection
-    refusal: LocalProtocolError | None = None
-
-    def refuse(self, why: str) -> NoReturn:
-        self.refusal = LocalProtocolError(why)
-        raise self.refusal
+    branch_call: Call
 
     def get_bind(self, mapper: Any = None, clause: Any = None, **options: Any) -> Engine | Connection:
         chosen = super().get_bind(mapper, clause=clause, **options)
         if chosen.engine is self.branch_connection.engine:
             return self.branch_connection
         if not getattr(clause, "is_select", False):
-            self.refuse(
+            self.branch_call.refuse(
                 f"only the default engine takes part in the transaction, so a participant's function can use "
                 f"{chosen.engine.url} only through select(). To write there, serve a second participant"
             )

@@ -19,15 +19,15 @@ READ_ONLY_CODES: Final = frozenset({"25006", "1792", "SQLITE_READONLY"})
 
 @dataclass
 class Call:
-    """One call of a function. ``database`` identifies its ORM's connections, and ``why`` is the refusal's message."""
+    """One call of a function. ``database`` identifies its ORM's connections, and ``why`` is the default refusal."""
 
     database: object
     why: str
     is_running: bool = True
     refusal: LocalProtocolError | None = None
 
-    def refuse(self) -> NoReturn:
-        self.refusal = LocalProtocolError(self.why)
+    def refuse(self, why: str = "") -> NoReturn:
+        self.refusal = LocalProtocolError(why or self.why)
         raise self.refusal
 
 

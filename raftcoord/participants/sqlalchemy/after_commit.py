@@ -1,113 +1,117 @@
-"""Delays the ``after_commit`` listeners of a function's sessions until the request has committed.
+"""Delays the end of a session's transaction, as its ``after_commit`` listeners see it, until the request has ended.
 
-A session's ``commit`` only releases a savepoint. Each one is recorded with what its listeners would have found: the
-context variables, the objects' values, and the data that the application keeps on the session.
+A session's ``commit`` only releases a savepoint. From then on, the listeners receive no events, so that the data that
+they have collected stays as it is. That data cannot describe a second transaction, so the function can only read.
 """
 
-import copy
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from contextvars import copy_context
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import Session, attributes
+from sqlalchemy.orm import Session, SessionTransaction, attributes
 
 from raftcoord.participants.sqlalchemy.checkout import Checkout
 
-_OWN_ATTRIBUTES: Final = frozenset(dir(Session()))
-"""The attributes that belong to SQLAlchemy."""
-
+_BOUNDARY_EVENTS: Final = ("after_transaction_create", "after_begin", "before_commit", "after_transaction_end")
+_ROLLBACK_EVENTS: Final = ("after_rollback", "after_soft_rollback")
 
 type _Scope = Callable[[], AbstractContextManager[object]]
 
 
-@dataclass
-class _Assignment:
-    """An attribute of a session, or an entry of its ``info``. Listeners collect their work in these."""
+class _Diverted:
+    """Passes one of a session's events to ``delay``. ``event.listen`` still reaches the original collection."""
 
-    store: dict[Any, Any]
-    key: object
-    value: Any
-    items: Any = ()
-    """For a container, a copy from the latest commit."""
-
-    def is_intact(self) -> bool:
-        if self.key not in self.store or self.store[self.key] is not self.value:
-            return False
-        return not self.items or set(map(id, self.items)) <= set(map(id, self.value))
-
-
-class _DelayedListeners:
-    """Replaces a session's ``after_commit`` listeners. ``event.listen`` still reaches the original collection."""
-
-    def __init__(self, listeners: Any, connection: Checkout, scope: _Scope) -> None:
-        self._listeners = listeners
-        self._connection = connection
-        self._scope = scope
-        self._data: dict[object, _Assignment] = {}
-        """The session's data at its latest commit."""
-        self._objects: list[tuple[object, dict[str, object]]] = []
-        """The objects of all commits, with their values. It is emptied when the first one's listeners run."""
+    def __init__(self, session: Any, name: str, delay: _Delay) -> None:
+        self.original = getattr(session.dispatch, name).for_modify(session.dispatch)
+        self.delay = delay
+        setattr(session.dispatch, name, self)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._listeners, name)
+        return getattr(self.original, name)
 
     def __iter__(self) -> Iterator[Any]:
-        yield from self._listeners
+        yield from self.original
 
-    def __call__(self, session: Session) -> None:
-        # A plain session calls them for a savepoint too. A second session can outlive the request.
-        is_due = session.in_nested_transaction() or self._connection.closed
-        delayed = []
-        for listener in self._listeners:
-            if is_due or str(getattr(listener, "__module__", "")).startswith("raftcoord."):
-                listener(session)
-            else:
-                delayed.append(listener)
-        if delayed:
-            self._record_commit(session, delayed)
+    def __call__(self, *arguments: Any) -> None:
+        for listener in filter(_is_own, self.original):
+            listener(*arguments)
+        self.delay.receive(self.original, *arguments)
 
-    def _record_commit(self, session: Session, listeners: list[Callable[[Session], object]]) -> None:
-        assignments = self._update_data(session)
+
+class _Delay:
+    """The events of one session in one request."""
+
+    def __init__(self, session: Any, connection: Checkout, scope: _Scope) -> None:
+        self._session = session
+        self._connection = connection
+        self._scope = scope
+        self._writes_at_hold: int | None = None
+        self._diverted = [_Diverted(session, "after_commit", self)]
+
+    def __enter__(self) -> None:
+        """Enclose the function, whose exception the listeners must receive as a rollback."""
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        if error is not None:
+            self._hold()
+
+    def receive(self, listeners: Any, *arguments: Any) -> None:
+        if self._writes_at_hold is not None:
+            if listeners.name in _ROLLBACK_EVENTS or self._connection.writes.kept > self._writes_at_hold:
+                self._refuse("writes or rolls back")
+            if listeners.name == "after_begin" and not all(map(_is_own, listeners)):  # it may reset their data
+                self._refuse("begins a transaction with after_begin listeners")
+                _call(listeners, *arguments)
+        elif self._session.in_nested_transaction() or self._connection.closed:
+            _call(listeners, *arguments)  # as after a plain savepoint. A second session can outlive the request.
+        else:
+            self._hold()
+
+    def _refuse(self, action: str) -> None:
+        self._connection.refusal = (
+            f"the function {action} after commit(), but its session's after_commit listeners run only once, after "
+            "the real commit, and could lose their data. Call flush() instead of commit(). A listener that collects "
+            "objects must then do so in after_flush, not in before_commit"
+        )
+
+    def _hold(self) -> None:
+        """Withhold the session's events until the request ends, if the application has ``after_commit`` listeners."""
+        session = self._session
+        if self._writes_at_hold is not None or all(map(_is_own, session.dispatch.after_commit)):
+            return
+        self._writes_at_hold = self._connection.writes.kept
+        self._diverted += [_Diverted(session, name, self) for name in _BOUNDARY_EVENTS + _ROLLBACK_EVENTS]
         loaded = [(each, dict(vars(each))) for each in session.identity_map.values()]
-        self._objects += loaded
+        end = partial(self._end, session.get_transaction(), loaded)
+        self._connection.endings.append(partial(copy_context().run, end))
 
-        def fire() -> None:
-            if self._data:  # the first commit's listeners must not find the data of later ones
-                self._update_data(session)
-                for each in self._data.values():
-                    del each.store[each.key]
-                self._data = {}
-            for each in assignments:
-                each.store[each.key] = each.value
-            for instance, values in self._objects + loaded:  # a list in the data can also contain later objects
+    def _end(self, root: SessionTransaction | None, loaded: list[tuple[object, Any]], is_committed: bool) -> None:
+        session = self._session
+        dispatch = session.dispatch
+        for each in self._diverted:
+            setattr(dispatch, each.name, each.original)
+        with self._scope(), ExitStack() as afterwards:
+            afterwards.callback(session.expunge_all)
+            if root is not None:
+                if not is_committed:
+                    afterwards.callback(_call, dispatch.after_soft_rollback, session, root)
+                afterwards.callback(_call, dispatch.after_transaction_end, session, root)
+            for instance, values in loaded if is_committed else ():
                 _restore_object(session, instance, values)
-            self._objects = []
-            with self._scope():
-                for listener in listeners:
-                    listener(session)
-            session.expunge_all()
+            _call(dispatch.after_commit if is_committed else dispatch.after_rollback, session)
 
-        self._connection.after_commit.append(partial(copy_context().run, fire))
 
-    def _update_data(self, session: Session) -> list[_Assignment]:
-        """Return the data that is new since the last commit. That commit's listeners take the rest, if they need it."""
-        earlier = self._data
-        self._data = {}
-        for store, keys in (session.info, session.info), (vars(session), vars(session).keys() - _OWN_ATTRIBUTES):
-            self._data |= {(id(store), key): _Assignment(store, key, store[key]) for key in keys}
-        for place, each in earlier.items():
-            if each.is_intact():
-                self._data[place] = each
-            elif each.items:  # for example, the listener of a later rollback has cleared it
-                each.value = each.items
-        for each in self._data.values():
-            if isinstance(each.value, list | set | dict):
-                each.items = copy.copy(each.value)
-        return [each for place, each in self._data.items() if each is not earlier.get(place)]
+def _is_own(listener: object) -> bool:
+    return str(getattr(listener, "__module__", "")).startswith("raftcoord.")
+
+
+def _call(listeners: Any, *arguments: Any) -> None:
+    for listener in listeners:
+        if not _is_own(listener):
+            listener(*arguments)
 
 
 def _restore_object(session: Session, instance: object, values: dict[str, object]) -> None:
@@ -119,11 +123,10 @@ def _restore_object(session: Session, instance: object, values: dict[str, object
         state.session_id = session.hash_key
 
 
-def delay_listeners(session: Any, connection: Checkout, scope: _Scope = nullcontext) -> None:
-    """Make the session's commits add their listeners to ``connection.after_commit``. They run inside ``scope``."""
+def delay_listeners(session: Any, connection: Checkout, scope: _Scope = nullcontext) -> _Delay:
+    """Make the session's commit add its listeners to ``connection.endings``. They run inside ``scope``."""
     listeners = session.dispatch.after_commit
-    if not isinstance(listeners, _DelayedListeners):
-        session.dispatch.after_commit = _DelayedListeners(listeners.for_modify(session.dispatch), connection, scope)
+    return listeners.delay if isinstance(listeners, _Diverted) else _Delay(session, connection, scope)
 
 
 @event.listens_for(Session, "after_begin")

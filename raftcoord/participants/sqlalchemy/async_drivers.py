@@ -17,6 +17,7 @@ from sqlalchemy import Engine, NullPool
 from raftcoord._internal import versions
 from raftcoord.databases import drivers
 from raftcoord.databases.mariadb.drivers.base import MariaDbSyncSession
+from raftcoord.databases.postgresql.dialect import FAILED_TRANSACTION
 from raftcoord.databases.postgresql.drivers.asyncpg import AsyncpgSession, forget_ended_transaction
 from raftcoord.databases.postgresql.drivers.base import PostgreSqlSyncSession, translate_error
 from raftcoord.databases.postgresql.drivers.psycopg import PsycopgBase
@@ -27,10 +28,8 @@ from raftcoord.databases.timeouts import shut_down_socket, statement_timeout
 RunInLoop = Callable[[Callable[[], Any]], Any]
 """Calls a function in the connection's event loop, where it can use SQLAlchemy's adapter, and returns its result."""
 
-_FAILED_TRANSACTION_CODE: Final = "25P02"
-"""PostgreSQL's error for a statement in a transaction that has failed."""
 _UNUSABLE_SAVEPOINT_CODE: Final = "3B001"
-"""Its error for a missing savepoint, which sql/local_transaction.py attributes to the function."""
+"""PostgreSQL's error for a missing savepoint, which sql/local_transaction.py attributes to the function."""
 
 
 class BlockingSession(DriverSession):
@@ -212,7 +211,7 @@ class _AsyncpgSession(_PostgreSqlSession):
             return super().execute(statement)
         except SqlError as error:
             # asyncpg does not report that a function has left the transaction failed, so its RELEASE was deferred.
-            if error.code == _FAILED_TRANSACTION_CODE:
+            if error.code == FAILED_TRANSACTION:
                 raise SqlError(_UNUSABLE_SAVEPOINT_CODE, error.text) from error
             raise
         finally:

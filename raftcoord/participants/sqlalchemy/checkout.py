@@ -45,11 +45,13 @@ class Checkout(Connection):
     writes = _Writes()
     may_have_failed = False
     """Whether a statement of the request has failed, or may have done so without an error that SQLAlchemy reports."""
+    refusal: str | None = None
+    """Why the function must fail when it returns."""
     _omits_release = False
 
     @cached_property
-    def after_commit(self) -> list[Callable[[], None]]:
-        """The sessions' listeners that wait for the request's commit."""
+    def endings(self) -> list[Callable[[bool], None]]:
+        """The functions that run the sessions' listeners after the request. They receive whether it has committed."""
         return []
 
     def begin(self) -> RootTransaction:
@@ -119,13 +121,15 @@ class Checkout(Connection):
 
     @contextmanager
     def refuse_dropped_writes(self, own: Session) -> Iterator[None]:
-        """Raise LocalProtocolError after the block, if closing another session than ``own`` has discarded writes.
+        """Raise LocalProtocolError after the block for ``refusal``, or if closing a second session has dropped writes.
 
         Outside raftcoord, such a session keeps its writes if it is bound to ``session.connection()``, and discards them
         if it is bound to ``session.get_bind()``. Here these are the same object, so the intention is unknown.
         """
         event.listen(own, "after_begin", _mark_own_savepoint)
         yield
+        if self.refusal is not None:
+            raise LocalProtocolError(self.refusal)
         if self.writes.has_dropped:
             raise LocalProtocolError(
                 "a second session on the function's connection was closed with uncommitted writes or row locks, "

@@ -26,7 +26,7 @@ from raftcoord.participants.sqlalchemy.checkout import Checkout
 from raftcoord.participants.sqlalchemy.outside_writes import refuse_outside_writes
 
 _log: Final = logging.getLogger("raftcoord.participants")
-_INDEPENDENT_MODULES: Final = ("sqlalchemy.engine.default", "opentelemetry.instrumentation.sqlalchemy.engine")
+_INDEPENDENT_MODULES: Final = ("sqlalchemy.engine.", "sqlalchemy.util.", "opentelemetry.instrumentation.sqlalchemy.")
 """The modules whose listeners need nothing from a function. They apply the engine's options, and count connections."""
 
 
@@ -38,8 +38,11 @@ def refuse_early_listeners(engine: Engine) -> None:
     """
     if engine.get_execution_options().get("raftcoord_connect_early"):
         return
-    for listeners in (engine.pool.dispatch.checkout, engine.dispatch.engine_connect, engine.dispatch.begin):
-        if any(getattr(each, "__module__", "") not in _INDEPENDENT_MODULES for each in listeners):
+    events: list[Any] = [engine.pool.dispatch.checkout, engine.dispatch.engine_connect, engine.dispatch.begin]
+    if isinstance(engine.pool, NullPool):  # each plain session has a new connection
+        events += [engine.dialect.dispatch.do_connect, engine.pool.dispatch.connect]
+    for listeners in events:
+        if not all(str(getattr(each, "__module__", "")).startswith(_INDEPENDENT_MODULES) for each in listeners):
             raise ConfigError(
                 f"the engine's {listeners.name} listener runs before a participant's function, so it would miss a "
                 "tenant that the function selects. Move such code to the session's after_begin listener. If the "
@@ -196,16 +199,16 @@ class SqlAlchemyConnection(OrmConnection):
                 if not self._check_out(driver_session):
                     raise ConnectionLost("the pool has replaced it")
         self._is_serving = True
+        replies: Replies = []
         try:
             replies = self._serve_and_check_in(driver_session, work)
         finally:
             self._is_serving = False
-        ((request, reply),) = replies
-        try:
-            for fire in self._connection.after_commit if is_accepted(reply) else ():
-                self._run(fire)
-        except Exception:
-            _log.exception("transaction %s: an after_commit listener has failed, and is not repeated", request.txid)
+            while self._connection.endings:
+                try:
+                    self._run(partial(self._connection.endings.pop(0), any(is_accepted(reply) for _, reply in replies)))
+                except Exception:
+                    _log.exception("a session's listener has failed after a request, and is not repeated")
         return replies
 
     def _serve_and_check_in(self, driver_session: DriverSession, work: Callable[[], Replies]) -> Replies:
@@ -263,8 +266,8 @@ class SqlAlchemyConnection(OrmConnection):
             refuse_outside_writes(self._engine),
             self._make_session(bind=self._connection, join_transaction_mode="create_savepoint") as session,
             self._connection.refuse_dropped_writes(session),
+            delay_listeners(session, self._connection),
         ):
-            delay_listeners(session, self._connection)
             result = call_blocking(function, session, *arguments, advice=ASYNC_ADVICE, **keywords)
             with self._connection.omit_last_release():
                 session.commit()

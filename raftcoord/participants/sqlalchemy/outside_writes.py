@@ -16,9 +16,10 @@ from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepoin
 
 from raftcoord.databases import drivers
 from raftcoord.databases.application_writes import COUNT_WRITES
+from raftcoord.databases.postgresql.dialect import FAILED_TRANSACTION
 from raftcoord.databases.session import NO_BRANCH
 from raftcoord.participants.sql.read_only import READ_ONLY_CODES, Call, find_call, find_codes, run_on_driver, track_call
-from raftcoord.participants.sqlalchemy.checkout import Checkout
+from raftcoord.participants.sqlalchemy.checkout import Checkout, report_error
 
 _WHY: Final = (
     "a participant's function has tried to write, or to lock a row, through another session or connection of its "
@@ -27,8 +28,6 @@ _WHY: Final = (
 )
 _NEEDS_TOP_LEVEL_CODE: Final = "25001"
 """PostgreSQL's error for VACUUM in a transaction, or for a new isolation level in a savepoint."""
-_FAILED_TRANSACTION_CODE: Final = "25P02"
-"""PostgreSQL's error for a statement in a transaction that has failed."""
 _IN_TRANSACTION_CODE: Final = "1568"
 """MariaDB's and MySQL's error for SET TRANSACTION in an open transaction."""
 _SAVEPOINT: Final = "SAVEPOINT raftcoord_read_only"
@@ -38,8 +37,8 @@ _INFO_KEY: Final = "raftcoord_read_only"
 
 
 def watch_engine(engine: Engine) -> None:
-    """Add the listeners that ``refuse_outside_writes`` needs, unless the engine has them."""
-    for name, listener in _LISTENERS.items():
+    """Add the listeners that ``refuse_outside_writes`` and ``Checkout`` need, unless the engine has them."""
+    for name, listener in (_LISTENERS | {"handle_error": report_error}).items():
         if listener not in getattr(engine.dialect.dispatch, name):
             event.listen(engine, name, listener, insert=True)
 
@@ -151,7 +150,7 @@ def _make_transaction_read_only(driver: Any) -> None:
     try:
         run_on_driver(driver, "SET TRANSACTION READ ONLY")
     except Exception as error:
-        if _FAILED_TRANSACTION_CODE not in find_codes(error):  # the statement may be the rollback to a savepoint
+        if FAILED_TRANSACTION not in find_codes(error):  # the statement may be the rollback to a savepoint
             raise
 
 

@@ -1,7 +1,9 @@
 """A session's ``after_commit`` listeners run after the request's real commit, and find what they find in plain code."""
 
+from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 import flask
@@ -18,6 +20,11 @@ from tests.participants.sqlalchemy.test_sqlalchemy_escapes import shop as shop
 class Sale(orm.declarative_base()):  # type: ignore[misc]
     __tablename__ = "sales"
     id = sa.Column(sa.Integer, primary_key=True, autoincrement=False)
+
+
+def lost_connection() -> Exception:
+    """Return an error after which the function is retried."""
+    return sa.exc.OperationalError("", None, OSError(), connection_invalidated=True)
 
 
 @on(*SQLITE, *QUICK, "scoped sqlite pysqlite", "flask sqlite pysqlite")
@@ -39,7 +46,7 @@ def test_listener_runs_once_after_the_real_commit(shop: Shop, commits_itself: bo
         if shop.calls == 1:
             raise VoteNo("sold out")
         if shop.calls == 2:
-            raise sa.exc.OperationalError("", None, OSError(), connection_invalidated=True)  # it is retried
+            raise lost_connection()
 
     assert [shop.order(reserve), shop.order(reserve)] == [Vote.no("sold out"), Vote.yes()]
     assert seen == [(3, True, "acme", [3])]
@@ -101,25 +108,65 @@ def pop_entry(listen: Callable[..., Any], sent: list[int]) -> None:
 
 
 def clear_list(listen: Callable[..., Any], sent: list[int]) -> None:
-    listen("after_flush", lambda session, _: session.info.setdefault("added", []).extend(session.new))
-    listen("after_commit", lambda session: sent.extend(each.id for each in session.info.get("added", ())))
-    listen("after_transaction_end", lambda session, ended: ended.parent or session.info.get("added", []).clear())
+    listen("after_flush", lambda session, _: session.info.setdefault("kept", []).extend(session.new))
+    listen("after_commit", lambda session: sent.extend(each.id for each in session.info.get("kept", ())))
+    listen("after_transaction_end", lambda session, ended: ended.parent or session.info.get("kept", []).clear())
 
 
-@on(SQLITE[0])
-@pytest.mark.parametrize("collect", [replace_attribute, pop_entry, clear_list])
-def test_listeners_collect_the_objects_of_several_commits(shop: Shop, collect: Callable[..., None]) -> None:
+def fill_queue(listen: Callable[..., Any], sent: list[int]) -> None:
+    queue = deque[Sale]()
+    listen("after_flush", lambda session, _: queue.extend(session.new))
+    listen("after_commit", lambda _: sent.extend(queue.popleft().id for _ in range(len(queue))))
+    listen("after_rollback", lambda _: queue.clear())
+
+
+@on_each_stack
+@pytest.mark.parametrize("commits_itself", [False, True])
+def test_listeners_publish_only_the_committed_objects(shop: Shop, commits_itself: bool) -> None:
     def reserve(session: Any) -> None:
-        session.commit()
-        for number in (1, 2, 3, 4):
-            session.add(Sale(id=number))
-            if number == 3:
-                session.flush()
-                session.rollback()
-            else:
-                session.commit()
+        session.add_all([sale := Sale(id=shop.calls), Sale(id=shop.calls + 10)])
+        if commits_itself:
+            session.commit()
+            assert sale.id == shop.calls
+        if shop.calls < 3:
+            session.flush()
+            raise VoteNo("sold out") if shop.calls == 1 else lost_connection()
 
-    sent: list[int] = []
-    collect(lambda name, listener: event.listen(shop.stack.sessions, name, listener), sent)
-    assert shop.order(reserve) == Vote.yes()
-    assert sent == shop.list_sales() == [1, 2, 4]
+    sent: dict[Any, list[int]] = {each: [] for each in (replace_attribute, pop_entry, clear_list, fill_queue)}
+    for collect, numbers in sent.items():
+        collect(partial(event.listen, shop.stack.sessions), numbers)
+    assert [shop.order(reserve), shop.order(reserve)] == [Vote.no("sold out"), Vote.yes()]
+    assert list(sent.values()) == [[3, 13]] * len(sent)
+
+
+def write_again(session: Any) -> None:
+    sell(session, 2)
+    session.commit()
+
+
+def roll_back(session: Any) -> None:
+    sell(session, 2)
+    session.rollback()
+
+
+def begin_with_listener(session: Any) -> None:
+    event.listen(session, "after_begin", lambda own, *_: own.info.clear())
+    session.get(Sale, 1)
+
+
+@on(*SQLITE)
+@pytest.mark.parametrize("then", [lambda session: session.add(Sale(id=2)), write_again, roll_back, begin_with_listener])
+def test_second_transaction_is_refused_if_listeners_could_lose_data(shop: Shop, then: Callable[[Any], None]) -> None:
+    def reserve(session: Any, save: str) -> None:
+        session.execute(sa.delete(Sale))
+        getattr(session, save)()
+        then(session)
+
+    assert shop.order(partial(reserve, save="commit")) == Vote.yes()
+    stored = shop.list_sales()
+    seen: list[object] = []
+    event.listen(shop.stack.sessions, "after_commit", seen.append)
+    assert "Call flush() instead" in shop.order(partial(reserve, save="commit")).reason
+    assert (seen, shop.list_sales()) == ([], stored)
+    assert shop.order(partial(reserve, save="flush")) == Vote.yes()
+    assert len(seen) == 1

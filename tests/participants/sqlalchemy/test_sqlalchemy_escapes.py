@@ -445,6 +445,19 @@ def test_function_is_refused_if_a_listener_misses_its_tenant(shop: Shop, name: s
     assert name in sent
 
 
+@on(*SQLITE)
+@pytest.mark.parametrize("name", ["do_connect", "connect"])
+def test_listener_of_new_connections_is_refused_only_without_a_pool(shop: Shop, name: str) -> None:
+    event.listen(shop.engine, name, lambda *_: None)
+    assert shop.order(lambda session: sell(session, 1)) == Vote.yes()
+    shop.stack.connect(shop.url, shop.engine.driver, poolclass=sa.NullPool)
+    event.listen(shop.stack.engine, name, lambda *_: None)
+    with pytest.raises(ConfigError, match=f"the engine's {name} listener"):
+        shop.create(print)
+    shop.stack.engine.update_execution_options(raftcoord_connect_early=True)
+    assert shop.order(lambda session: sell(session, 2)) == Vote.yes()
+
+
 @on(SQLITE[0])
 def test_listeners_of_sqlalchemy_and_opentelemetry_are_accepted(shop: Shop) -> None:
     shop.engine.update_execution_options(isolation_level="SERIALIZABLE", logging_token="shop")

@@ -32,7 +32,8 @@ def make_engine_options() -> dict[str, Any]:
         return {}
     if read_url().get_driver_name() == "asyncpg":
         unique_names = {"statement_cache_size": 0, "prepared_statement_name_func": lambda: f"s{uuid.uuid4().hex}"}
-        return {"poolclass": NullPool, "connect_args": unique_names}
+        options = {"raftcoord_connect_early": True}  # for the listener of separate_users
+        return {"poolclass": NullPool, "connect_args": unique_names, "execution_options": options}
     if read_url().get_driver_name() == "psycopg":
         return {"connect_args": {"prepare_threshold": None}}
     return {}
