@@ -51,8 +51,7 @@ def log_to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: 
     """
     formatter = create_formatter(form, about)
     level = read_level()
-    own = _find_log_file(bytes_max)
-    handler = logging.StreamHandler(sys.stderr) if own is None else _RotatingHandler(own)
+    handler = _create_handler(bytes_max)
     handler.setFormatter(formatter)
     logging.basicConfig(level=level, handlers=[handler])
 
@@ -84,7 +83,7 @@ def on_hangup(end: Callable[[], object]) -> None:
     for handler in logging.getLogger().handlers:
         if isinstance(handler, _RotatingHandler):
             with contextlib.suppress(OSError):
-                handler.file.reopen()
+                handler.reopen()
     log.info("SIGHUP: this process keeps running")
 
 
@@ -149,16 +148,17 @@ class LogFollower:
             self._file.close()
 
 
-class LogFile:
-    """The log file to which this process's stdout and stderr are redirected."""
+class _RotatingHandler(logging.StreamHandler):  # type: ignore[type-arg]
+    """Writes to the log file to which this process's stdout and stderr are redirected."""
 
     def __init__(self, path: Path, bytes_max: int) -> None:
+        super().__init__(sys.stderr)
         self._path = path
         self._bytes_max = bytes_max
         self._should_wait = True
 
-    def rotate_if_needed(self) -> None:
-        """Switch to a new file if the current one is full. Call this before writing a line.
+    def emit(self, record: logging.LogRecord) -> None:
+        """Switch to a new file if the current one is full, and write the line.
 
         Rotation requires a lock, which a suspended process can hold indefinitely. If the wait for that lock times out,
         later calls try the lock only once and do not wait. Normal waiting resumes after a successful rotation.
@@ -170,6 +170,7 @@ class LogFile:
                     self.reopen()
         except OSError:  # for example a full disk: keep using the old file
             pass
+        super().emit(record)
 
     def reopen(self) -> None:
         """Reopen the log by its path, creating it if necessary. On OSError, the old file stays open."""
@@ -179,26 +180,16 @@ class LogFile:
         os.close(descriptor)
 
 
-class _RotatingHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    def __init__(self, file: LogFile) -> None:
-        super().__init__(sys.stderr)
-        self.file = file
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.file.rotate_if_needed()
-        super().emit(record)
-
-
-def _find_log_file(bytes_max: int) -> LogFile | None:
-    """Return the log file named by FILE_VARIABLE, or None if stderr is not redirected to it.
+def _create_handler(bytes_max: int) -> logging.Handler:
+    """Return a handler for stderr, which rotates the file named by FILE_VARIABLE if stderr is redirected to it.
 
     The variable is removed, so that child processes do not inherit it.
     """
     path = Path(os.environ.pop(FILE_VARIABLE, ""))
-    try:
-        return LogFile(path, bytes_max) if _is_same_file(_STDERR, path) else None
-    except OSError:
-        return None
+    with contextlib.suppress(OSError):
+        if _is_same_file(_STDERR, path):
+            return _RotatingHandler(path, bytes_max)
+    return logging.StreamHandler(sys.stderr)
 
 
 def _rotate(descriptor: int, path: Path, tries: int = _LOCK_TRIES) -> bool:
