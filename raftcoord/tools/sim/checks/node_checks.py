@@ -10,7 +10,7 @@
 - "bounds": The log, ledger and proposals in memory stay within NodeBounds.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftcoord.consensus.engine import Engine
@@ -48,12 +48,7 @@ class NodeChecks:
     """
 
     def __init__(
-        self,
-        nodes: Sequence[str],
-        must: AssertInvariant,
-        now: Callable[[], float],
-        election: tuple[float, float],
-        bounds: NodeBounds,
+        self, must: AssertInvariant, now: Callable[[], float], election: tuple[float, float], bounds: NodeBounds
     ) -> None:
         self._bounds = bounds
         self._must = must

@@ -78,12 +78,12 @@ def build_failure_case(seed: int, recipe: Recipe) -> FailureCase:
         shrunk.drawn,
         traced.report.digest,
         traced.format_transaction(broken.txid),
-        format_command_line("replay", str(seed), recipe),
+        format_command_line(seed, recipe),
     )
 
 
-def format_command_line(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> str:
-    """Return the ``raftcoord sim`` command line that runs ``recipe``."""
+def format_command_line(seed: int, recipe: Recipe, more: Sequence[str] = ()) -> str:
+    """Return the ``raftcoord sim replay`` command line that runs ``recipe``."""
     options: list[str] = []
     if recipe.nodes is not None:
         options += ["--nodes", str(recipe.nodes)]
@@ -95,7 +95,7 @@ def format_command_line(verb: str, what: str, recipe: Recipe, more: Sequence[str
         options += ["--with", recipe.around]
     if recipe.settings:
         options += ["--settings", recipe.settings]
-    return shlex.join(["raftcoord", "sim", verb, what, *options, *more])
+    return shlex.join(["raftcoord", "sim", "replay", str(seed), *options, *more])
 
 
 def describe_build() -> str:
@@ -137,7 +137,6 @@ class ShrinkResult:
     ``drawn`` is the original number of faults, and ``runs`` is the number of simulations that shrinking took.
     """
 
-    seed: int
     settings: Settings
     plan: tuple[Fault, ...]
     violation: Violation
@@ -183,7 +182,7 @@ class _PlanShrinker:
             best, self._violation = self._other
             self._invariant = self._violation.invariant
         self._shorten_duration(best, first.virtual_s)
-        return ShrinkResult(self._seed, self._settings, best, self._violation, len(drawn), self._runs)
+        return ShrinkResult(self._settings, best, self._violation, len(drawn), self._runs)
 
     def _minimize_plan(self, plan: tuple[Fault, ...]) -> tuple[Fault, ...]:
         parts = 2

@@ -69,15 +69,10 @@ def run_seeds(
     ``workers`` is the number of processes (default: one per core). ``seed_s_max`` is the time limit per seed (s),
     excluding time spent waiting for a CPU. Raises ConfigError before the first run if the job is invalid.
     """
-    wanted = _count_cores() if workers is None else workers
+    wanted = min(os.process_cpu_count() or 1, WORKERS_MAX) if workers is None else workers
     if not 1 <= wanted <= WORKERS_MAX:
         raise ConfigError(f"the number of workers must be from 1 to {WORKERS_MAX}, got {wanted}")
     return _Pool(job, seeds, wanted, seed_s_max).run()
-
-
-def _count_cores() -> int:
-    counted = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return min(counted, WORKERS_MAX)
 
 
 class _Pool:

@@ -88,7 +88,6 @@ class TracedRun:
         broken = report.violation
         if broken is not None:
             self.lines.append(TimelineEntry(report.virtual_s, "BROKEN", str(broken), broken.txid, True))
-        report.timeline = self.format_all()
 
     def _on_event(self, at: float, acting: str, event: object) -> None:
         """Append the timeline lines for a simulation event (see world/events.py)."""

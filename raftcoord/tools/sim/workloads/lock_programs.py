@@ -189,12 +189,12 @@ class LockPrograms:
         wanted = ["p", "q"] if self.is_ordered else list(NAMES[:2])
         rng.shuffle(wanted)
         for _ in range(2):
-            while not await self._try_nested_locks(name, client, wanted, rng):
+            while not await self._try_nested_locks(client, wanted, rng):
                 continue
             wanted.reverse()
         self._unfinished.discard(name)
 
-    async def _try_nested_locks(self, name: str, client: AsyncClient, wanted: list[str], rng: random.Random) -> bool:
+    async def _try_nested_locks(self, client: AsyncClient, wanted: list[str], rng: random.Random) -> bool:
         """Acquire the two ``wanted`` locks, one inside the other, and return whether that succeeded.
 
         The timeouts are long, so that a retry cannot hide a lost notification.

@@ -87,13 +87,6 @@ def test_tracing_does_not_change_run() -> None:
     assert told(TracedRun(9, settings).report) == told(Simulation(9, settings).run())
 
 
-@pytest.mark.nightly
-def test_only_traced_simulation_has_a_timeline() -> None:
-    settings = Settings(duration_s=0.5, databases=0.0, kinds=())
-    assert Simulation(1, settings, trace=True).run().timeline
-    assert not Simulation(1, settings).run().timeline
-
-
 def test_observer_receives_all_events_without_changing_run() -> None:
     """An observer that raises does not affect the run either."""
     settings, seen = Settings(duration_s=2.0, databases=1.0), Counter[str]()
