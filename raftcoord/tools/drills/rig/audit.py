@@ -102,15 +102,6 @@ class AuditResult:
     violations: tuple[AuditViolation, ...]
     figures: Mapping[str, int | float]
 
-    def to_json(self) -> dict[str, Any]:
-        """Return a JSON object with the violation count and the first VIOLATIONS_SHOWN_MAX violations."""
-        return {
-            "held": self.held,
-            "violation_count": len(self.violations),
-            "violations": [violation.to_json() for violation in self.violations[:VIOLATIONS_SHOWN_MAX]],
-            "figures": dict(self.figures),
-        }
-
 
 def audit(
     attempts: Mapping[TxId, Order],

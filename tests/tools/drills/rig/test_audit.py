@@ -6,6 +6,7 @@ from typing import NamedTuple
 import pytest
 
 from raftcoord.errors import AbortCause
+from raftcoord.tools.drills.reports.report import DrillReport
 from raftcoord.tools.drills.rig.audit import (
     UNDECIDED,
     VIOLATIONS_SHOWN_MAX,
@@ -272,7 +273,7 @@ def test_audit_detects_missing_and_extra_accounts(case: Case) -> None:
 
 def test_report_truncates_violations_but_counts_all() -> None:
     violations = tuple(AuditViolation("lost", TxId.new(), "gone") for _ in range(VIOLATIONS_SHOWN_MAX + 1))
-    report = AuditResult(False, violations, {}).to_json()
+    report = DrillReport("test", violations, {}, 1).to_json()
     assert report["violation_count"] == VIOLATIONS_SHOWN_MAX + 1
     assert len(report["violations"]) == VIOLATIONS_SHOWN_MAX
     assert report["violations"][0]["txid"] == str(violations[0].txid)
