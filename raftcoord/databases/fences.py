@@ -21,7 +21,7 @@ from raftcoord import limits
 from raftcoord.databases import schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.protocols import CannotPrepare, Result, SqlError, SqlProgram, Statement
-from raftcoord.databases.session import DriverSession
+from raftcoord.databases.session import DriverSession, execute_statement
 from raftcoord.errors import AbortCause
 
 TABLE: Final = "rc_fences"
@@ -83,11 +83,7 @@ def ensure_table(session: DriverSession) -> None:
     name = words.name.format(limits.LOCK_NAME_LENGTH_MAX)
     columns = f"name {name} NOT NULL PRIMARY KEY, token BIGINT NOT NULL, uses BIGINT NOT NULL"
     try:
-        session.run(_execute_outside_transaction(f"SELECT token FROM {TABLE} LIMIT 1"))
+        execute_statement(session, Statement(f"SELECT token FROM {TABLE} LIMIT 1", outside=True))
     except SqlError:
         prefix, suffix = session.run(session.dialect.ensure_schema()), session.database.statements.table
         schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
-
-
-def _execute_outside_transaction(sql: str) -> SqlProgram[None]:
-    yield Statement(sql, outside=True)

@@ -119,11 +119,8 @@ class DatabaseServer:
         """Create a database and return its URL."""
         create = self.database.statements.create
         assert create is not None
-        session = drivers.connect(self.url())
-        try:
+        with contextlib.closing(drivers.connect(self.url())) as session:
             session.execute(Statement(create(database), outside=True))
-        finally:
-            session.close()
         return self.url(database)
 
     def start(self) -> None:

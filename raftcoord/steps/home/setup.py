@@ -26,11 +26,8 @@ STRANDED_ADVICE: Final = (
 def open_session(resource: ResourceConfig) -> Iterator[DriverSession]:
     """Yield a temporary session, converting database errors to Unavailable or ConfigError."""
     try:
-        session = drivers.connect(resource.url())
-        try:
+        with closing(drivers.connect(resource.url())) as session:
             yield session
-        finally:
-            session.close()
     except (SqlError, ConnectionLost) as error:
         raise convert_database_error(resource, error) from None
 
