@@ -34,17 +34,14 @@ def connect(database: Database, home: Path) -> DriverSession:
             journal_merge.merge(partial(_open_session, database), home, former, path)
     except OSError as error:
         raise ConnectionLost(f"the file {error.filename or path} cannot be written: {error.strerror}") from None
-    return _ensure_tables(_open_session(database, path))
-
-
-def _open_session(database: Database, path: Path) -> DriverSession:
-    return drivers.connect(f"{database.name}:///{quote(str(path))}")
-
-
-def _ensure_tables(session: DriverSession) -> DriverSession:
+    session = _open_session(database, path)
     try:
-        schema.create(session, "", tables.journal_tables_sql(session.database, ""))
+        schema.create(session, "", tables.journal_tables_sql(database, ""))
     except BaseException:
         session.close()
         raise
     return session
+
+
+def _open_session(database: Database, path: Path) -> DriverSession:
+    return drivers.connect(f"{database.name}:///{quote(str(path))}")

@@ -109,13 +109,11 @@ def peak_resident_bytes(pid: int | None) -> int | None:
 
 def disk_bytes(directory: Path) -> int:
     """Return the disk space used by the files in ``directory``, tolerating concurrent deletions."""
-    return sum(_file_sizes(directory.iterdir()))
-
-
-def _file_sizes(paths: Iterable[Path]) -> Iterable[int]:
-    for path in paths:
+    total = 0
+    for path in directory.iterdir():
         with contextlib.suppress(FileNotFoundError):
-            yield path.stat().st_blocks * 512  # the unit of st_blocks on every file system
+            total += path.stat().st_blocks * 512  # the unit of st_blocks on every file system
+    return total
 
 
 def _process_cpu_s(pid: int) -> float:

@@ -8,10 +8,8 @@ from typing import Any, Final, Self
 
 from raftcoord._internal.files.text_files import decode_text
 from raftcoord.errors import ConfigError
-from raftcoord.tools.drills import series
 from raftcoord.tools.drills.reports.html import RESULTS_TAG, render_document, render_overview
 from raftcoord.tools.drills.reports.markup import Markup, element
-from raftcoord.tools.drills.series import SeriesRow
 
 
 class ReportFile:
@@ -67,7 +65,7 @@ def render_junit(results: Mapping[str, Any]) -> str:
         *cases,
         name="raftcoord drills",
         tests=len(cases),
-        failures=sum(_is_broken(run) for run in runs),
+        failures=sum(run["held"] is False for run in runs),
         errors=sum(run["held"] is None for run in runs),
         skipped=len(skipped),
         time=f"{sum(map(_duration_s, runs)):.3f}",
@@ -75,15 +73,11 @@ def render_junit(results: Mapping[str, Any]) -> str:
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{element("testsuites", suite)}\n'
 
 
-def _is_broken(run: Mapping[str, Any]) -> bool:
-    return run["held"] is False
-
-
 def _render_test_case(run: Mapping[str, Any]) -> Markup:
     word, details = run["verdict"].partition(":")[0], []
     if run["held"] is None:
         details = [element("error", message=run["verdict"], type=word)]
-    elif _is_broken(run):
+    elif run["held"] is False:
         lines = (f"{each['kind']} {each['txid'] or ''}: {each['what']}" for each in run["violations"])
         details = [element("failure", "\n".join(lines), message=run["verdict"], type=run["violations"][0]["kind"])]
     where = ".".join(("raftcoord.drills", *([run["file"].replace(".", "_")] if "file" in run else [])))
@@ -117,11 +111,6 @@ def merge_reports(paths: Iterable[Path]) -> dict[str, Any]:
         found["left_out"] += [{**each, "file": str(path)} for each in results["left_out"]]
         found["not_begun"] += results["not_begun"]
     return {"held": all(run["held"] and not run.get("interrupted") for run in found["drills"]), **found}
-
-
-def summary_rows(results: Mapping[str, Any]) -> list[tuple[str, SeriesRow]]:
-    """Return a (source file, table row) pair for each drill."""
-    return [(run["file"], row) for run, row in zip(results["drills"], series.summary_rows(results), strict=True)]
 
 
 def render_page(results: Mapping[str, Any]) -> str:

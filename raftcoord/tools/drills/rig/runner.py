@@ -49,7 +49,8 @@ def run_on_cluster[T](
         try:
             result = run_interruptibly(on_cluster(), fast=fast)
         finally:
-            with _ignore_signals():
+            # A second Ctrl-C must not leave processes behind.
+            with signals.handle((signal.SIGINT, *_TERMINATION_SIGNALS), signal.SIG_IGN):
                 cluster.shut_down()
     if not keep(result):
         shutil.rmtree(directory)
@@ -139,10 +140,3 @@ def _working_directory() -> Iterator[Path]:
     except BaseException as error:
         error.add_note(f"the cluster's files and logs are kept in {directory}")
         raise
-
-
-@contextlib.contextmanager
-def _ignore_signals() -> Iterator[None]:
-    """Ignore termination signals during cleanup, so that a second Ctrl-C cannot leave processes behind."""
-    with signals.handle((signal.SIGINT, *_TERMINATION_SIGNALS), signal.SIG_IGN):
-        yield

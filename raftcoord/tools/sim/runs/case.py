@@ -173,7 +173,8 @@ class _PlanShrinker:
         self._invariant, self._violation = first.violation.invariant, first.violation
         drawn = tuple(first.plan)
         best = drawn
-        for smaller in ((), _faults_before(drawn, first.virtual_s)):
+        earlier = tuple(fault for fault in drawn if fault.at <= first.virtual_s)
+        for smaller in ((), earlier):
             if len(smaller) < len(best) and self._reproduces_violation(smaller):
                 best = smaller
                 break
@@ -231,7 +232,3 @@ class _PlanShrinker:
         self._runs_left -= 1
         self._runs += 1
         return Simulation(self._seed, settings or self._settings, plan=plan).run()
-
-
-def _faults_before(plan: tuple[Fault, ...], end: float) -> tuple[Fault, ...]:
-    return tuple(fault for fault in plan if fault.at <= end)
