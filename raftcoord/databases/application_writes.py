@@ -37,7 +37,7 @@ Locks on sequences and catalogs do not count, because drawing a number or readin
 FIND_WRITE: Final = """SELECT 1 FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation
     WHERE txid_current_if_assigned() IS NOT NULL AND l.pid = pg_backend_pid() AND l.locktype = 'relation'
     AND (l.mode = 'RowExclusiveLock' AND c.relkind <> 'S' OR c.oid IS NULL OR age(c.xmin) <= 0) LIMIT 1"""
-"""Returns a row if PostgreSQL's transaction has changed a table or its definition. A lock alone also assigns an id."""
+"""Returns a row if PostgreSQL's transaction has changed a table or its definition. A row lock assigns an id too."""
 
 
 def count_writes(dialect: Dialect) -> SqlProgram[int]:
