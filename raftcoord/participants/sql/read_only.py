@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
+from raftcoord.databases.error_descriptions import mark_quoted
 from raftcoord.databases.failures import _candidate_error_codes
 from raftcoord.errors import LocalProtocolError
 
@@ -27,7 +28,7 @@ class Call:
     refusal: LocalProtocolError | None = None
 
     def refuse(self, why: str = "") -> NoReturn:
-        self.refusal = LocalProtocolError(why or self.why)
+        self.refusal = mark_quoted(LocalProtocolError(why or self.why), "")
         raise self.refusal
 
 
