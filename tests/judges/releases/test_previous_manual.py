@@ -34,6 +34,9 @@ UPGRADE_STEPS: tuple[UpgradeStep, ...] = (
         '"cents": {"$result": "inventory.total"}',
         '"cents": raftcoord.result("inventory.total")',
     ),
+    UpgradeStep(
+        'Pass `operation="pay"`', "steps", 'key=f"pay {message.id}",', 'key=f"pay {message.id}", operation="pay",'
+    ),
 )
 """The exceptions. Each quotes a step from the changelog's first section, and applies it to a page's programs.
 
