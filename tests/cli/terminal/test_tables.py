@@ -176,7 +176,7 @@ def survivors() -> PrintedTable:
 
 def merged_table() -> PrintedTable:
     row = SeriesRow("databases-crash-matrix", "BROKEN", "12", "1,234 commits/s", "12.34", "123")
-    return drill._merged_table([("artefacts/nightly/3-nodes.html", row)])
+    return drill._merged_table([("artefacts/nightly/3-nodes.html", *row)])
 
 
 def credentials() -> PrintedTable:
