@@ -34,7 +34,7 @@ class ActionRequest(NamedTuple):
     name: Annotated[str, fields.PARTICIPANT]
 
 
-ACT: Final = Operation("act", ActionRequest, answers.RECORD, {Role.OPERATOR: "act"}, repeatable=False)
+ACT: Final = Operation("act", ActionRequest, answers.RECORD, [Role.OPERATOR], repeatable=False)
 _FORWARDED_OPERATIONS: Final = (operations.DAMAGES, operations.ACKNOWLEDGE, operations.PARTICIPANTS)
 _OPERATIONS_BY_NAME: Final[Mapping[str, Operation[Any, Any]]] = {
     each.name: each for each in (*CLUSTER_OPERATIONS, *_FORWARDED_OPERATIONS, ACT)

@@ -42,7 +42,7 @@ def _loud(result: Any) -> str:
     return result
 
 
-SHOUT = Operation("shout", ShoutRequest, Codec(_loud, lambda text: text), {Role.CLIENT: "shout"})
+SHOUT = Operation("shout", ShoutRequest, Codec(_loud, lambda text: text), [Role.CLIENT])
 
 
 def shout(request: ShoutRequest, caller: callers.Caller, answer: callers.OnAnswer) -> None:
