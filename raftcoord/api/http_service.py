@@ -12,7 +12,6 @@ that ``ps`` does not show it. No error or log message contains it.
 import contextlib
 import hmac
 import http.client
-import io
 import json
 import os
 import re
@@ -34,7 +33,7 @@ from raftcoord.config import Address
 from raftcoord.core.participant import ParticipantFailed
 from raftcoord.databases.error_descriptions import ErrorText, describe_error, quote_error
 from raftcoord.errors import ConfigError
-from raftcoord.rpc.sockets import is_ready
+from raftcoord.rpc.sockets import DeadlineSocket, is_ready
 
 TIME_HEADER: Final = "Raftcoord-Time"
 """The header that carries the Unix time in whole seconds."""
@@ -323,14 +322,13 @@ def make_trusted_service(url: str, secret: bytes, *, allow_remote: bool = False,
 class _ServiceConnection:
     def __init__(self, address: Address, context: ssl.SSLContext | None, until: float) -> None:
         timeout_s = min(_CONNECT_TIMEOUT_S, max(until - time.monotonic(), 0.001))
-        where = (address.host, address.port, timeout_s)
         self._connection = (
-            http.client.HTTPConnection(*where[:2], timeout=where[2])
+            http.client.HTTPConnection(address.host, address.port, timeout=timeout_s)
             if context is None
-            else http.client.HTTPSConnection(*where[:2], timeout=where[2], context=context)
+            else http.client.HTTPSConnection(address.host, address.port, timeout=timeout_s, context=context)
         )
         self._connection.connect()
-        self._socket = _DeadlineSocket(self._connection.sock)
+        self._socket = DeadlineSocket(self._connection.sock, until)
         self._connection.sock = self._socket
         self._used_at = time.monotonic()
 
@@ -359,48 +357,6 @@ class _ServiceConnection:
 
     def close(self) -> None:
         self._connection.close()
-
-
-class _DeadlineSocket:
-    """A socket wrapper for http.client that enforces one deadline across all sends and receives of a call."""
-
-    def __init__(self, connected: socket.socket) -> None:
-        self.until = 0.0
-        self.connected = connected
-
-    def sendall(self, sent: bytes) -> None:
-        self.apply_deadline()
-        self.connected.sendall(sent)
-
-    def makefile(self, mode: str) -> io.BufferedReader:
-        return io.BufferedReader(_DeadlineReader(self, self.connected.makefile(mode, buffering=0)))  # type: ignore[call-overload]
-
-    def apply_deadline(self) -> None:
-        """Set the timeout of the next operation to the time that is left."""
-        left_s = self.until - time.monotonic()
-        if left_s <= 0:
-            raise TimeoutError
-        self.connected.settimeout(left_s)
-
-    def close(self) -> None:
-        self.connected.close()
-
-
-class _DeadlineReader(io.RawIOBase):
-    def __init__(self, timed: _DeadlineSocket, raw: io.RawIOBase) -> None:
-        self._timed = timed
-        self._raw = raw
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, into: Any) -> int | None:
-        self._timed.apply_deadline()
-        return self._raw.readinto(into)
-
-    def close(self) -> None:
-        self._raw.close()
-        super().close()
 
 
 def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:

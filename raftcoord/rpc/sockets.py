@@ -1,7 +1,9 @@
-"""Helpers for sockets: addresses as text, readiness, and the detection of a peer whose machine is gone."""
+"""Helpers for sockets: addresses as text, readiness, deadlines, and the detection of a peer whose machine is gone."""
 
+import io
 import select
 import socket
+import time
 from typing import Any
 
 from raftcoord._internal.portable import KEEPIDLE
@@ -51,3 +53,45 @@ def resolve_bind_address(host: str, port: int) -> tuple[int, Any]:
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, _, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)
     return family, address
+
+
+class DeadlineSocket:
+    """A socket wrapper that enforces one deadline, ``until``, across all sends and receives of an HTTP exchange."""
+
+    def __init__(self, connected: socket.socket, until: float) -> None:
+        self.until = until
+        self.connected = connected
+
+    def sendall(self, sent: bytes) -> None:
+        self.apply_deadline()
+        self.connected.sendall(sent)
+
+    def makefile(self, mode: str) -> io.BufferedReader:
+        return io.BufferedReader(_DeadlineReader(self, self.connected.makefile(mode, buffering=0)))  # type: ignore[call-overload]
+
+    def apply_deadline(self) -> None:
+        """Set the timeout of the next operation to the time that is left."""
+        left_s = self.until - time.monotonic()
+        if left_s <= 0:
+            raise TimeoutError
+        self.connected.settimeout(left_s)
+
+    def close(self) -> None:
+        self.connected.close()
+
+
+class _DeadlineReader(io.RawIOBase):
+    def __init__(self, timed: DeadlineSocket, raw: io.RawIOBase) -> None:
+        self._timed = timed
+        self._raw = raw
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, into: Any) -> int | None:
+        self._timed.apply_deadline()
+        return self._raw.readinto(into)
+
+    def close(self) -> None:
+        self._raw.close()
+        super().close()
