@@ -191,6 +191,14 @@ async def test_watch_responses_are_paged() -> None:
         assert found == 100
 
 
+async def test_in_flight_refuses_too_many_open_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.node.handlers.watches._ROWS_MAX", 0)
+    async with watched() as (log, (served, _), _):
+        log.append(decided(new_txid(), Verdict.COMMIT, "a", "b"))
+        caller = await Caller.of(served)
+        assert (await caller.refused("in_flight", None, ["a", "b"])).code == "overloaded"
+
+
 async def test_in_flight_returns_open_and_newer_decisions() -> None:
     async with watched() as (log, (served, _), _):
         caller = await Caller.of(served)
