@@ -4,8 +4,7 @@ Flask-SQLAlchemy creates another ``db.session`` after ``remove()``, and in each 
 would commit without the view's key, and its steps would not commit with the view's rows.
 """
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -25,23 +24,14 @@ class _View(NamedTuple):
 _running: Final = ContextVar[_View | None]("raftcoord_flask_view", default=None)
 
 
-def enter_view(session: Session) -> AbstractContextManager[None]:
+def enter_view(session: Session) -> AbstractContextManager[object]:
     """Return a context in which a view of the current application runs with ``session``."""
-    return _set_running(_View(current_app._get_current_object(), session))  # type: ignore[attr-defined]
+    return _running.set(_View(current_app._get_current_object(), session))  # type: ignore[attr-defined]
 
 
-def leave_view() -> AbstractContextManager[None]:
+def leave_view() -> AbstractContextManager[object]:
     """Return a context for work that is separate from the running view."""
-    return _set_running(None)
-
-
-@contextmanager
-def _set_running(view: _View | None) -> Iterator[None]:
-    token = _running.set(view)
-    try:
-        yield
-    finally:
-        _running.reset(token)
+    return _running.set(None)
 
 
 def check_not_nested(session: orm.Session) -> None:

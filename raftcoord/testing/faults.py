@@ -2,8 +2,7 @@
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, Final, cast
 
@@ -62,7 +61,7 @@ class _TimeoutInjectingProxy:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         self._maybe_time_out("before")
-        with _mark_provider_call():
+        with _is_in_call.set(True):
             result = self._target(*args, **kwargs)
         if inspect.iscoroutine(result):
             return self._await_call(result)
@@ -70,7 +69,7 @@ class _TimeoutInjectingProxy:
         return result
 
     async def _await_call(self, call: Awaitable[Any]) -> Any:
-        with _mark_provider_call():
+        with _is_in_call.set(True):
             result = await call
         self._maybe_time_out("after")
         return result
@@ -79,12 +78,3 @@ class _TimeoutInjectingProxy:
         point, hook = Point(when, "provider", self._name), failure_points.hook
         if hook is not None and not _is_in_call.get() and hook.should_time_out(point):
             raise self._error(f"crash_test simulates a timeout {point}")
-
-
-@contextmanager
-def _mark_provider_call() -> Iterator[None]:
-    token = _is_in_call.set(True)
-    try:
-        yield
-    finally:
-        _is_in_call.reset(token)

@@ -67,11 +67,8 @@ portable.at_fork(after_in_child=_create_thread_pool)
 @contextmanager
 def use_runner(runner: Runner) -> Iterator[None]:
     """Make ``call`` pass coroutines to ``runner`` inside the block."""
-    token = _runner.set(runner)
-    try:
+    with _runner.set(runner):
         yield
-    finally:
-        _runner.reset(token)
 
 
 def run_in_loop(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:

@@ -29,11 +29,8 @@ _GUARDED_LOCK: Final = threading.Lock()
 @contextmanager
 def require_session(session: object) -> Iterator[None]:
     """Let the block, and the tasks that it starts, use only ``session``."""
-    token = _SESSION.set(session)
-    try:
+    with _SESSION.set(session):
         yield
-    finally:
-        _SESSION.reset(token)
 
 
 def guard_database(db: Any, *, is_own_client: bool) -> Callable[[], None]:
