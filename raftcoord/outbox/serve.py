@@ -3,7 +3,7 @@
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Final
 
@@ -80,13 +80,10 @@ def run_relays(
 
 def create_tables(config: Config, resource: str) -> None:
     """Create any missing outbox and inbox tables in ``resource``. Raises ConfigError, SqlError or ConnectionLost."""
-    session = drivers.connect(_resource_url(config, resource))
-    try:
+    with closing(drivers.connect(_resource_url(config, resource))) as session:
         ensure_tables(session)
         ensure_inbox(session)
         last_errors.ensure_table(session)
-    finally:
-        session.close()
 
 
 def list_backlog(config: Config, resource: str) -> list[TopicBacklog]:

@@ -15,7 +15,7 @@ transaction: the rows already contain their effects.
 
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
-from itertools import islice
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -379,8 +379,6 @@ def key_condition(table: SqlTable, keys: Sequence[tuple[Value, ...]], prefix: st
     return f"({', '.join(names)}) IN (VALUES {values})", params
 
 
-def split_into_batches[T](rows: Iterable[T], width: int) -> Iterator[list[T]]:
+def split_into_batches[T](rows: Iterable[T], width: int) -> Iterator[tuple[T, ...]]:
     """Split ``rows`` into batches that fit one statement, given ``width`` parameters per row."""
-    rest = iter(rows)
-    while chunk := list(islice(rest, max(1, _PARAMETERS_MAX // width))):
-        yield chunk
+    return batched(rows, max(1, _PARAMETERS_MAX // width), strict=False)

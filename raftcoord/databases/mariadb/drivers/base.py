@@ -554,13 +554,10 @@ class MariaDbSyncSession(MariaDbBase, DriverSession):
         return Result(rows, None, len(rows)) if reads else Result([], None, int(rows[0][0]))
 
     def _execute(self, statement: Statement) -> Result:
-        cursor = self._new_cursor()
-        try:
+        with contextlib.closing(self._new_cursor()) as cursor:
             cursor.execute(statement.sql)
             rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
             return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
-        finally:
-            cursor.close()
 
     def enter(self) -> None:
         self._suspend_autocommit()

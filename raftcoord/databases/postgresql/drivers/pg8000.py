@@ -89,8 +89,7 @@ class Pg8000Session(PostgreSqlSyncSession):
             self.execute(Statement(sql))
         try:
             self._enable_autocommit_if_needed(statement)
-            cursor = self.connection.cursor()
-            try:
+            with contextlib.closing(self.connection.cursor()) as cursor:
                 notices = self.connection.notices
                 newest = notices[-1] if notices else None
                 cursor.execute(
@@ -107,8 +106,6 @@ class Pg8000Session(PostgreSqlSyncSession):
                     )
                 rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
                 return Result(rows, to_text(rows[-1][0]) if statement.proof and rows else None, cursor.rowcount)
-            finally:
-                cursor.close()
         except (pg8000.dbapi.Error, OSError) as error:
             raise translate_error(error, _pg8000_sqlstate(error)) from error
 
