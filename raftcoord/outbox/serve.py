@@ -88,14 +88,12 @@ def create_tables(config: Config, resource: str) -> None:
 
 def list_backlog(config: Config, resource: str) -> list[TopicBacklog]:
     """Return the number and age of the waiting messages by topic. Raises ConfigError, SqlError or ConnectionLost."""
-    session = drivers.connect(_resource_url(config, resource))
-    try:
-        return read_backlog(session)
-    except SqlError as error:
-        advice = f": create it with `raftcoord outbox init {resource}`" if error.code in NO_TABLE_CODES else ""
-        raise ConfigError(f"the outbox of {resource} cannot be read ({error}){advice}") from None
-    finally:
-        session.close()
+    with closing(drivers.connect(_resource_url(config, resource))) as session:
+        try:
+            return read_backlog(session)
+        except SqlError as error:
+            advice = f": create it with `raftcoord outbox init {resource}`" if error.code in NO_TABLE_CODES else ""
+            raise ConfigError(f"the outbox of {resource} cannot be read ({error}){advice}") from None
 
 
 def _resource_url(config: Config, resource: str) -> str:
