@@ -8,7 +8,7 @@ from raftcoord.databases.options import Options
 CHECK_DURABILITY: Final = "check_durability"
 """False accepts a server that can lose commits."""
 SERVER_SLEEPS: Final = "server_sleeps"
-"""True means that the server stops while it is idle, so a late start is no sign of a copy."""
+"""True means that the server stops while it is idle, so a late start does not indicate a copy."""
 
 DEFAULTS: Final = frozendict({CHECK_DURABILITY: True, SERVER_SLEEPS: False})
 

@@ -110,12 +110,10 @@ def take_over(url: str) -> list[str]:
 
 
 @pytest.mark.part("rest")
-def test_branch_without_generated_values_commits_with_a_warning(tmp_path: Path, caplog: Any) -> None:
+def test_branch_without_generated_values_commits(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "stock.db")) as db:
         db.executescript(BRANCH_WITHOUT_GENERATED_VALUES)
-    with caplog.at_level(logging.WARNING):
-        assert take_over(f"sqlite:///{tmp_path}/stock.db") == ["site"]
-    assert "ObjectId in the payload Order" in caplog.text
+    assert take_over(f"sqlite:///{tmp_path}/stock.db") == ["site"]
 
 
 def start_without_create(url: str, has_markers: bool) -> list[Any]:

@@ -49,7 +49,7 @@ async def test_values_are_not_in_sql(
     async def order(number: int) -> None:
         work = buy if name == "psycopg" else lambda each: each.run_sync(buy)
         for _ in range(2):
-            assert await maybe_await(session.run(work, key=f"{SECRET}{number}", attempts=1)) == SECRET
+            assert await maybe_await(session.run(work, key=f"{SECRET}{number}", operation="buy", attempts=1)) == SECRET
 
     url, options, traced, resources = pg.url, dict[str, Any](), list[str](), {"orders": pg.url}
     ensure_tables(pg.other)
