@@ -214,7 +214,7 @@ plant("a barrier skipped", (consensus.Consensus, "barrier", _skip_barrier))
 
 
 def _resolve_without_proposing(
-    applied: Any, txid: Any, now_ms: int, branch: str | None = None, who: str = "", digest: str = ""
+    applied: Any, txid: Any, now_ms: int, branch: str | None = None, who: str = "", digest: str = "", **_: Any
 ) -> Any:
     yield from ()
     presumed = TxnStatus(State.ABORTED, "presumed abort", "", applied.applied_term, applied.applied_index)
