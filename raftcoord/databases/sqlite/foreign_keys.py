@@ -138,7 +138,7 @@ def _find_violations(query: Statement) -> SqlProgram[frozenset[tuple[Value, ...]
 
 
 def _find_removed_parent_keys(
-    change: TableChanges, keys: list[tuple[Value, ...]], foreign_key: ForeignKey
+    change: TableChanges, keys: Sequence[tuple[Value, ...]], foreign_key: ForeignKey
 ) -> SqlProgram[list[tuple[Value, ...]]]:
     """Return the referenced values that disappear from the parent table when the rows with ``keys`` are deleted."""
     where, params = key_condition(change.table, keys)
