@@ -47,7 +47,7 @@ def test_voter_of_undecided_transaction_is_kept(own_site: Site) -> None:
     listing = ("txn", "ls", "--state", "undecided")
     assert "no undecided transactions at any node" in shell.run(*listing).stdout
 
-    txid = TxId.new(TxId.new().ms - 5_000)
+    txid = TxId.new()
     payload = [{"op": "add", "key": "bob", "amount": 1}]
     with Client.from_config(own_site.config, prefer="any") as program:
         program.ask(operations.CALL, txid, "bob", payload, 90_000)
@@ -59,7 +59,8 @@ def test_voter_of_undecided_transaction_is_kept(own_site: Site) -> None:
     (row,) = shell.json(*listing)["transactions"]
     assert (row["txid"], row["node"], row["running"]["ballots"]) == (str(txid), relay, {"bob": "yes"})
     assert "bob: yes" in shell.run(*listing).stdout
-    assert [row["txid"] for row in asyncio.run(refresh_waiting_list(own_site)).rows] == [txid]
+    waiting = until(lambda: asyncio.run(refresh_waiting_list(own_site)).rows, "the transaction is old enough for top")
+    assert [row["txid"] for row in waiting] == [txid]
     (problem,) = shell.json("status")["problems"]
     assert str(txid) in problem["todo"]
     assert problem["run"] == "raftcoord txn ls --state undecided"
