@@ -353,14 +353,19 @@ def test_enlisted_call_keeps_its_full_wait(
 
 @pytest.mark.slow("it starts PgBouncer")
 def test_calls_can_fill_a_pooler(run_pooled: Any, pooled_url: str, seats: Seats) -> None:
+    """The refusal is temporary until the other transaction has freed its connection, so it may need a retry."""
+
     def send(connection: Any, show: str) -> str:
         def work(tx: Attempt) -> str:
             tx.enlist(connection, "orders")
-            together.wait(TIMEOUT_S)
+            if show not in begun:
+                begun.add(show)
+                together.wait(TIMEOUT_S)
             return book(tx, seats, show)
 
-        return run_pooled(work, key=show)
+        return run_pooled(work, key=show, attempts=100)
 
+    begun: set[str] = set()
     with ExitStack() as stack:
         connections = [stack.enter_context(psycopg.connect(pooled_url, prepare_threshold=None)) for _ in range(2)]
         together = Barrier(1)
