@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import AsyncClient, Client, State, TxId
+from raftcoord import ABORT, AsyncClient, Client, State, TxId
 from raftcoord._internal.releases import RELEASE
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
@@ -236,6 +236,6 @@ def test_local_client_names_the_command_that_stops_its_old_node(install: Install
         stopped = run_program(tmp_path, ROOT, "-c", "from raftcoord_cli.entry import main; main()", *command[1:])
         assert stopped.returncode == 0, stopped.stderr
         with Client.local(directory) as client:
-            assert client.resolve(TxId.new(), timeout=30).state is State.ABORTED
+            assert client.decide(TxId.new(), ABORT, timeout=30).state is State.ABORTED
     finally:
         LocalCluster(Config.load(directory)).stop_all()
