@@ -211,6 +211,11 @@ def name_of(function: object) -> str:
     return getattr(function, "__qualname__", None) or f"{function!r:.80}"
 
 
+def is_own_function(function: object) -> bool:
+    """Return whether ``function`` belongs to raftcoord, and not to the application."""
+    return str(getattr(function, "__module__", "")).startswith("raftcoord.")
+
+
 def _call_wrapping_stop_iteration(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     try:
         return call(function, *arguments, **keywords)

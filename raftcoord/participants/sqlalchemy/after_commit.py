@@ -13,6 +13,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, attributes
 
+from raftcoord._internal.concurrency.user_code import is_own_function
 from raftcoord.participants.sqlalchemy.checkout import Checkout
 
 _BOUNDARY_EVENTS: Final = ("after_transaction_create", "after_begin", "before_commit", "after_transaction_end")
@@ -36,7 +37,7 @@ class _Diverted:
         yield from self.original
 
     def __call__(self, *arguments: Any) -> None:
-        for listener in filter(_is_own, self.original):
+        for listener in filter(is_own_function, self.original):
             listener(*arguments)
         self.delay.receive(self.original, *arguments)
 
@@ -62,7 +63,7 @@ class _Delay:
         if self._writes_at_hold is not None:
             if listeners.name in _ROLLBACK_EVENTS or self._connection.writes.kept > self._writes_at_hold:
                 self._refuse("writes or rolls back")
-            if listeners.name == "after_begin" and not all(map(_is_own, listeners)):  # it may reset their data
+            if listeners.name == "after_begin" and not all(map(is_own_function, listeners)):  # it may reset their data
                 self._refuse("begins a transaction with after_begin listeners")
                 _call(listeners, *arguments)
         elif self._session.in_nested_transaction() or self._connection.closed:
@@ -80,7 +81,7 @@ class _Delay:
     def _hold(self) -> None:
         """Withhold the session's events until the request ends, if the application has ``after_commit`` listeners."""
         session = self._session
-        if self._writes_at_hold is not None or all(map(_is_own, session.dispatch.after_commit)):
+        if self._writes_at_hold is not None or all(map(is_own_function, session.dispatch.after_commit)):
             return
         self._writes_at_hold = self._connection.writes.kept
         self._diverted += [_Diverted(session, name, self) for name in _BOUNDARY_EVENTS + _ROLLBACK_EVENTS]
@@ -104,13 +105,9 @@ class _Delay:
             _call(dispatch.after_commit if is_committed else dispatch.after_rollback, session)
 
 
-def _is_own(listener: object) -> bool:
-    return str(getattr(listener, "__module__", "")).startswith("raftcoord.")
-
-
 def _call(listeners: Any, *arguments: Any) -> None:
     for listener in listeners:
-        if not _is_own(listener):
+        if not is_own_function(listener):
             listener(*arguments)
 
 

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.concurrency.user_code import call_blocking, check_signature
+from raftcoord._internal.concurrency.user_code import call_blocking, check_signature, is_own_function
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.functions import orm_sessions, values
 lazy from raftcoord.databases.database import Database
@@ -56,8 +56,8 @@ def job_context[T](
 
 def get_changed_path_query(database: Database) -> str:
     """Return ``StepSql.changed_path``, or "" if a required hook may choose the schema. raftcoord's own hooks do not."""
-    modules = (str(getattr(hook.restore, "__module__", "")) for hook in HOOKS.values() if hook.is_required)
-    return database.statements.steps.changed_path if all(each.startswith("raftcoord.") for each in modules) else ""
+    has_own_hooks_only = all(is_own_function(hook.restore) for hook in HOOKS.values() if hook.is_required)
+    return database.statements.steps.changed_path if has_own_hooks_only else ""
 
 
 def serialize_current() -> str | None:
