@@ -59,7 +59,7 @@ class SeveralClusters(Participant):
 
     @abc.abstractmethod
     def _select_cluster(self, name: str) -> None:
-        """Select the cluster ``name`` for this thread's subsequent calls.
+        """Select the cluster ``name`` for subsequent calls. A participant with threads keeps a selection for each.
 
         An empty name selects the cluster whose id was stored by ``join``.
         """
@@ -78,7 +78,7 @@ class ClusterPart(Participant):
     """A view of the participant ``whole`` that is limited to the cluster ``name``.
 
     Each cluster has one such view, called a part. All parts must be used from the same thread, unless ``whole`` runs
-    requests in its own threads.
+    requests in its own threads. That includes the methods that only read, because they select a cluster too.
 
     If ``is_first`` is true, this part takes over any state that the participant stored while it served only one
     cluster. ``owners`` maps each pending request to the part that received it, and is shared by all parts.

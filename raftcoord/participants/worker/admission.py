@@ -127,7 +127,7 @@ class Admission:
             loop = asyncio.get_running_loop()
             await loop.run_in_executor(executor, call_in_new_loop, self._participant.join, cluster)
             self._nodes.add_to_hello(cluster=cluster)
-            self._health.watch_history()
+            await self._health.watch_history(executor)
             await self._sweeps.run(executor, is_first=True)
             self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
             self._agenda.allow_sweeps()

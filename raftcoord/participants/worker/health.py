@@ -118,9 +118,10 @@ class StoreHealth:
 
     # -- lost commits ---------------------------------------------------------------------------------------------
 
-    def watch_history(self) -> None:
+    async def watch_history(self, executor: Executor) -> None:
         """Begin to detect lost commits, if the participant can. It must join its cluster first."""
-        if (history := self._participant._get_store_history()) is not None:
+        history = await asyncio.get_running_loop().run_in_executor(executor, self._participant._get_store_history)
+        if history is not None:
             self._losses = LossReports(self._instance.name, history)
 
     def detects_losses(self) -> bool:

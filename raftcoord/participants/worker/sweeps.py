@@ -13,6 +13,7 @@ from raftcoord.participants.worker.instance import Instance
 from raftcoord.participants.worker.own_votes import OwnVotes
 from raftcoord.participants.worker.queries import OutcomeQueries
 from raftcoord.participants.worker.requests import RequestQueue
+from raftcoord.types import TxId
 
 _BACKLOG_ROWS_PER_S: Final = 20_000
 """A larger backlog is listed less often, so that an instance reads at most this many rows per second."""
@@ -55,7 +56,7 @@ class Sweeps:
         before = self._doubts.txids()  # the list may lack a branch that is prepared while it is read
         voted_before = self._votes.txids()
         try:
-            prepared = set(await loop.run_in_executor(executor, call_in_new_loop, self._participant.prepared))
+            prepared, has_more_to_prune = await loop.run_in_executor(executor, self._list_in_thread)
             if self._health.detects_losses() and not self._participant.state_trouble():
                 await loop.run_in_executor(executor, self._participant._verify_store_history)
         except Exception as error:
@@ -74,7 +75,7 @@ class Sweeps:
             self._inspector.forget(txid)
         # Skip branches whose prepare is still running. Their deadline is set when the prepare completes.
         self._doubts.add_listed(prepared - self._requests.list_running_prepares(), now + bounds.restored_grace_s, now)
-        if self._participant._has_more_to_prune():
+        if has_more_to_prune:
             pause_s = max(bounds.backlog_sweep_interval_s, _PRUNING_PAUSE_FACTOR * (now - began_at))
             self._agenda.request_at("sweep", now + pause_s)
         if self._doubts.has_backlog():
@@ -84,6 +85,9 @@ class Sweeps:
         pause_s = bounds.outage_sweep_interval_s if self._health.is_in_outage() else bounds.sweep_interval_s
         self._agenda.request_at("sweep", now + pause_s)
         self._queries.schedule()
+
+    def _list_in_thread(self) -> tuple[set[TxId], bool]:
+        return set(call_in_new_loop(self._participant.prepared)), self._participant._has_more_to_prune()
 
     def start_if_due(self, executor: Executor) -> None:
         """Start a sweep in the background, unless one is running. If the previous sweep failed, raise its error."""

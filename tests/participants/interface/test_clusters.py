@@ -5,12 +5,14 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftcoord.config import Config
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.errors import ConfigError
 from raftcoord.participants.conformance import ParticipantConformance
@@ -21,6 +23,7 @@ from raftcoord.participants.interface.clusters import (
     split_by_cluster,
     warn_of_unserved_clusters,
 )
+from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import State, TxId, Vote, VoteKind
 from tests.participants import seat_participant
@@ -358,6 +361,32 @@ def file_of(directory: Path, node: FakeNode) -> Path:
         f"nodes:\n  - {{name: n1, peer: 127.0.0.1:1, client: 127.0.0.1:{node.port}}}\n"
     )
     return path
+
+
+def test_only_one_thread_selects_clusters(tmp_path: Path) -> None:
+    """A selection in the event loop would move the requests of a running batch to the other cluster."""
+    east, west = FakeNode(cluster=EAST, cluster_name="east"), FakeNode(cluster=WEST, cluster_name="west")
+    threads: set[threading.Thread] = set()
+
+    class WatchedBank(SqliteParticipant):
+        def _select_cluster(self, name: str) -> None:
+            threads.add(threading.current_thread())
+            super()._select_cluster(name)
+
+    async def test() -> None:
+        async with listening(east, west):
+            configs = [Config.load(file_of(tmp_path, node)) for node in (east, west)]
+            stop = serve_in_thread(WatchedBank(tmp_path / "bank.db"), "bank-a", configs)
+            try:
+                for node in (east, west):
+                    txid = TxId.new()
+                    assert await node.prepare(txid, [{"op": "set", "key": "alice", "amount": 1}]) == [1, ""]
+                    assert await node.ask("commit", txid) is True
+            finally:
+                await asyncio.to_thread(stop)
+
+    asyncio.run(test())
+    assert len(threads) == 1, threads
 
 
 def test_clusters_recover_independently_after_kill_9(tmp_path: Path) -> None:
