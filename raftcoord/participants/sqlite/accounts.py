@@ -99,7 +99,7 @@ class Changes:
 
 
 class AccountsFile:
-    """An open accounts file. Only ``query`` is thread-safe."""
+    """An open accounts file. Only ``query`` is thread-safe, and ``close`` waits for it."""
 
     def __init__(self, path: Path) -> None:
         """Open or create the file.
@@ -126,7 +126,8 @@ class AccountsFile:
 
     def close(self) -> None:
         """Close and unlock the file. This method is idempotent."""
-        self._querying.close()
+        with self._query_lock:
+            self._querying.close()
         self._db.close()
         forks.record_close(self)
         self._lock.release()
@@ -285,6 +286,8 @@ class AccountsFile:
         with self._query_lock:
             try:
                 return self._querying.execute(sql, parameters).fetchall()
+            except sqlite3.ProgrammingError:
+                raise StorageError(f"{self.path} is closed, because its participant has stopped") from None
             except _READ_ERRORS as error:
                 raise _translate_error(self.path, error) from None
 

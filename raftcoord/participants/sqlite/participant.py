@@ -89,6 +89,8 @@ class SqliteParticipant(SeveralClusters):
         self._lock_waiters_max = lock_waiters_max
         self._suffix = b""
         """The suffix of the selected cluster's branch keys; see ``_select_cluster``."""
+        self._suffixes = {"": b""}
+        """Each cluster's suffix, keyed by its name. A stop needs it even if a failure has closed the file."""
         self._sweeps: dict[bytes, int] = {}
         """The number of ``prepared`` calls for each cluster that a worker serves, keyed by its suffix."""
         self._newest_at_start_ms: int | None = None
@@ -139,7 +141,8 @@ class SqliteParticipant(SeveralClusters):
 
     def finished(self, txid: TxId) -> Verdict | None:
         """Return the stored outcome of ``txid``, or None if it has no outcome or its record was deleted."""
-        rows = self._file.query("SELECT verdict FROM finished WHERE txid = ?", (txid,))
+        sql = "SELECT verdict FROM finished WHERE txid BETWEEN ? AND ? ORDER BY txid"
+        rows = self._file.query(sql, (txid, txid + b"\xff" * 8))  # a BranchKey ends with its cluster's id
         return Verdict(int(rows[0][0])) if rows else None
 
     def open_account(self, key: str, amount: int) -> None:
@@ -238,7 +241,9 @@ class SqliteParticipant(SeveralClusters):
         return Counter(self._cluster_of(key) for key in self._prepared)
 
     def _select_cluster(self, name: str) -> None:
-        self._suffix = bytes.fromhex(self._file.read_cluster_id(name)) if name else b""
+        if name not in self._suffixes:
+            self._suffixes[name] = bytes.fromhex(self._file.read_cluster_id(name))
+        self._suffix = self._suffixes[name]
 
     def _cluster_of(self, key: TxId) -> str:
         return key[16:].hex() or self._cluster

@@ -25,7 +25,7 @@ from raftcoord.participants.interface.clusters import (
 )
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.types import State, TxId, Vote, VoteKind
+from raftcoord.types import State, TxId, Verdict, Vote, VoteKind
 from tests.participants import seat_participant
 from tests.participants.saga_steps import BoughtSeats
 from tests.participants.sqlite.processes import line_of, process
@@ -295,6 +295,26 @@ def test_prepare_waits_for_lock_across_clusters(tmp_path: Path) -> None:
     assert reply.reason == "account 'alice' has a balance of 40; adding -60 would leave -20, but the minimum is 0"
     assert bank.balances() == {"alice": 40}
     bank.close()
+
+
+def test_bank_reports_outcomes_of_every_cluster(tmp_path: Path) -> None:
+    bank = bank_in(tmp_path)
+    for part in joined(bank, east=EAST, west=WEST):
+        committed, aborted = TxId.new(), TxId.new()
+        assert bank.finished(committed) is None
+        part.prepare(committed, [{"op": "set", "key": "alice", "amount": 1}])
+        part.commit(committed)
+        part.abort(aborted)
+        assert (bank.finished(committed), bank.finished(aborted)) == (Verdict.COMMIT, Verdict.ABORT)
+    bank.close()
+
+
+def test_cluster_stops_after_failure_has_closed_bank(tmp_path: Path) -> None:
+    """An error in the stop would hide the failure."""
+    bank = bank_in(tmp_path)
+    parts = joined(bank, east=EAST, west=WEST)
+    bank.close()
+    assert [part._stop_threads() for part in parts] == [(), ()]
 
 
 def test_lock_conflict_names_other_cluster(tmp_path: Path) -> None:

@@ -2,13 +2,15 @@
 
 import gc
 import sqlite3
+import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from raftcoord.errors import ConfigError, CorruptionError
+from raftcoord.errors import ConfigError, CorruptionError, StorageError
 from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.participants.interface.clusters import ClusterPart
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -122,3 +124,25 @@ def test_garbage_collected_file_closes_without_warning(tmp_path: Path) -> None:
         del file
         AccountsFile(tmp_path / "bank.db").close()
     assert not [str(each.message) for each in warned]
+
+
+def test_close_waits_for_read_in_another_thread(path: Path) -> None:
+    """Python crashes if a connection is closed during another thread's statement."""
+    bank = opened(path)
+    is_reading, may_continue = threading.Event(), threading.Event()
+
+    def pause() -> None:
+        is_reading.set()
+        may_continue.wait()
+
+    bank._file._querying.set_progress_handler(pause, 1)
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            balance = threads.submit(bank.balance, "alice")
+            assert is_reading.wait(60)
+            assert not wait([threads.submit(bank.close)], timeout=0.1).done
+        finally:
+            may_continue.set()
+    assert balance.result() == 100
+    with pytest.raises(StorageError, match="its participant has stopped"):
+        bank.balance("alice")
