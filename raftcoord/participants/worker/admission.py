@@ -9,6 +9,7 @@ from raftcoord._internal.concurrency.user_code import call_in_new_loop
 from raftcoord.databases.error_descriptions import describe_error
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.interface import WrongCluster
+from raftcoord.participants.interface.history import StoreHistory
 from raftcoord.participants.interface.outages import RestartNeeded, WrongDatabase
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.health import StoreHealth
@@ -125,9 +126,9 @@ class Admission:
         if not self._cluster:
             validate_cluster_id(cluster)
             loop = asyncio.get_running_loop()
-            await loop.run_in_executor(executor, call_in_new_loop, self._participant.join, cluster)
+            history = await loop.run_in_executor(executor, self._join_in_thread, cluster)
             self._nodes.add_to_hello(cluster=cluster)
-            await self._health.watch_history(executor)
+            self._health.watch_history(history)
             await self._sweeps.run(executor, is_first=True)
             self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
             self._agenda.allow_sweeps()
@@ -136,3 +137,7 @@ class Admission:
                 f"participant {self._instance.name} serves cluster {self._cluster}, but the node that it connected to "
                 f"is in cluster {cluster or '(none)'}; correct the addresses in cluster.yaml"
             )
+
+    def _join_in_thread(self, cluster: str) -> StoreHistory | None:
+        call_in_new_loop(self._participant.join, cluster)
+        return self._participant._get_store_history()

@@ -18,6 +18,7 @@ from raftcoord.api.reports.overdue import OverdueWork, WorkKind
 from raftcoord.api.reports.problems import ReportRequest
 from raftcoord.databases.error_descriptions import describe_error, quote_error
 from raftcoord.errors import ConfigError, Overloaded, StorageError
+from raftcoord.participants.interface.history import StoreHistory
 from raftcoord.participants.interface.outages import RestartNeeded, StoreUnavailable, is_outage
 from raftcoord.participants.worker.agenda import Agenda, loop_time
 from raftcoord.participants.worker.in_doubt import InDoubtBranches
@@ -118,9 +119,8 @@ class StoreHealth:
 
     # -- lost commits ---------------------------------------------------------------------------------------------
 
-    async def watch_history(self, executor: Executor) -> None:
-        """Begin to detect lost commits, if the participant can. It must join its cluster first."""
-        history = await asyncio.get_running_loop().run_in_executor(executor, self._participant._get_store_history)
+    def watch_history(self, history: StoreHistory | None) -> None:
+        """Begin to detect lost commits, if the participant has a history."""
         if history is not None:
             self._losses = LossReports(self._instance.name, history)
 
